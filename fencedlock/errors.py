@@ -245,7 +245,9 @@ class BackendError(FencedLockError):
 class BackendUnavailableError(BackendError, ConnectionError):
     """The lock server did not respond in time, or temporarily cannot serve requests.
 
-    ``acquire()`` normally keeps retrying, and raises this exception only when its timeout expires.
+    ``acquire()`` normally keeps retrying, and raises this exception only when its timeout or the
+    client's ``outage_timeout`` expires.
+
     It raises the exception at once if the client has never reached the server, and the connection
     is refused or closed or the host name is unknown. In that case, the URL is probably wrong.
     """

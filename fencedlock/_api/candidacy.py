@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Generic, NoReturn, TypeVar
 from urllib.parse import quote, unquote
 
@@ -85,7 +86,7 @@ def find_leader(spec: LockSpec) -> Leader | None:
     reset_if_forked()
     entry = spec.bind().entry
     entry.state.raise_if_closed()
-    info = entry.bound.inspect(entry.state.backend.request_timeout_seconds, Detail.LOCK_HOLDER)
+    info = entry.state.ask(entry.bound, partial(entry.bound.inspect, detail=Detail.LOCK_HOLDER))
     return leader_in(info) if info.kind == "lock" else None
 
 

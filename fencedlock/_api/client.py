@@ -9,6 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Self, Unpack
 
@@ -307,9 +308,8 @@ class Client(BaseClient):
         """
         reset_if_forked()
         self._state.raise_if_closed()
-        backend = self._state.backend
         asked_at = now_seconds()
-        backend.ping(backend.request_timeout_seconds)
+        self._state.ask(None, self._state.backend.ping)
         return now_seconds() - asked_at
 
     def locks(self, prefix: str = "") -> Iterator[LockInfo]:
@@ -329,6 +329,8 @@ class Client(BaseClient):
         self._state.raise_if_closed()
         if prefix != "":
             checked_name(prefix)
+        if self._state.silence_seconds < self._state.backend.request_timeout_seconds:
+            self.ping()  # A listing can be slow, so outage_timeout must not cut it short.
         seen: set[str] = set()
         backend = None
         # If the process was forked meanwhile, the child has another backend and starts again with
@@ -391,7 +393,7 @@ class Client(BaseClient):
         held = state.entries.get(name)
         for hold in [] if held is None else list(held.holds.values()):
             sync_depth(state, hold)  # so that a caller finds its own nested calls
-        info = bound.inspect(state.backend.request_timeout_seconds)
+        info = state.ask(bound, bound.inspect)
         for hold in [] if held is None else list(held.holds.values()):
             if hold.claim_id == info.owner and hold.token != hold.server_token:
                 info = replace(info, holder=hold.owner.holder, token=hold.token, issued=hold.token)
@@ -432,7 +434,7 @@ class Client(BaseClient):
         backend = self._state.backend
         bound = backend.bind_lock(name)
         seconds = backend.request_timeout_seconds
-        info = bound.inspect(seconds)
+        info = self._state.ask(bound, bound.inspect)
         if isinstance(bound, BlockableLock):
             return _unblock(bound, info, token, seconds)
         taken = None
@@ -491,11 +493,10 @@ class Client(BaseClient):
             )
         backend = self._state.backend
         bound = backend.bind_lock(split_slot(token.lock).name)
-        seconds = backend.request_timeout_seconds
-        bound.raise_floor(int(token), seconds)
+        self._state.ask(bound, partial(bound.raise_floor, int(token)))
         batches_end = Deadline(BATCH_REQUEST_SECONDS + ENTRY_SECONDS)
         while Feature.BATCHES in backend.capabilities and batches_end.left():
-            present = bound.inspect(seconds).token
+            present = self._state.ask(bound, bound.inspect).token
             if present is None or present >= int(token):
                 break
             time.sleep(4 * BATCH_SECONDS)

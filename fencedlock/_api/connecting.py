@@ -164,10 +164,11 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         ttl: The default length of a :term:`lease` in seconds or as a ``timedelta``, at least 0.1.
             If a holder's process dies, others wait at most this long. Defaults to 30.
         namespace: The prefix of every key on the server. Defaults to ``"fencedlock"``.
-        outage_timeout: How long an ``acquire()`` without a timeout keeps retrying an unreachable
-            server, in seconds or as a ``timedelta``. Defaults to 30. If the client has never
-            reached the server and the connection is refused, the call fails at once, because the
-            URL is probably wrong.
+        outage_timeout: How long a call waits for a server that refuses connections or is silent, in
+            seconds or as a ``timedelta``. Defaults to 30. It applies even if the call has a longer
+            timeout, but does not limit the wait for a busy lock. See :ref:`server-outage`. If the
+            client has never reached the server and the connection is refused, the call fails at
+            once, because the URL is probably wrong.
         on_lost: Called as ``on_lost(lock, reason)`` when a lease is lost, unless the lock has an
             ``on_lost`` of its own. Defaults to None.
 

@@ -800,5 +800,7 @@ def hurry_releases(locks: Iterable[HasHandle[Handle]], deadline: float) -> None:
         hold = handle.hold()
         if hold is not None:
             if shared is None:
-                shared = Deadline(handle.settings.state.seconds_for_claim(hold.claim, deadline))
+                state = handle.settings.state
+                seconds = state.seconds_for_claim(hold.claim, deadline)
+                shared = Deadline(min(seconds, state.silence_seconds))
             hold.hurry(shared)

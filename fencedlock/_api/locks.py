@@ -195,8 +195,8 @@ class CallerOwnedLock(BlockingLock):
         Raises:
             AcquireCancelledError: ``cancel.cancel()`` was called, or the client was closed during
                 the wait.
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
+            BackendUnavailableError: The server did not respond within ``timeout`` or within the
+                client's ``outage_timeout``, whichever ended first.
             BackendError: The server returned an error.
             LockLostError: This thread lost the lock earlier and has not released it yet.
             WouldDeadlockError: Waiting would block the thread that has to release the lock. For
@@ -264,8 +264,8 @@ class ObjectOwnedLock(BlockingLock):
         Raises:
             AcquireCancelledError: ``cancel.cancel()`` was called, or the client was closed during
                 the wait.
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
+            BackendUnavailableError: The server did not respond within ``timeout`` or within the
+                client's ``outage_timeout``, whichever ended first.
             BackendError: The server returned an error.
             WouldDeadlockError: Waiting would block the thread that has to release the lock.
             ConfigurationError: No server is configured, the client is closed, or the name is in use

@@ -273,8 +273,8 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
                 closed.
             WouldDeadlockError: The permits are held by tasks of the event loop that this call would
                 block.
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
+            BackendUnavailableError: The server did not respond within ``timeout`` or within the
+                client's ``outage_timeout``, whichever ended first.
             BackendError: The server returned an error.
             ValueError: ``timeout`` is combined with ``blocking=False``.
         """

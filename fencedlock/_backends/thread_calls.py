@@ -33,7 +33,7 @@ RELEASE_ATTEMPTS = 2
 class _Lane:
     """The threads for one server, so that an unresponsive server does not delay the others.
 
-    The request threads set ``responded_at`` and ``_failed_at``. There is no mutex, because each
+    The threads set ``responded_at`` and ``_failed_at``. There is no mutex, because each
     change is one assignment.
     """
 
@@ -42,16 +42,16 @@ class _Lane:
         self.release_threads = service_executor(4, "fencedlock-asyncio")
         """The threads for releases and withdrawals, which must not queue behind lock requests."""
         self.responded_at = 0.0
-        """The local time of the last response to a lock request."""
+        """The local time of the last response to a lock request or a release."""
         self._failed_at = 0.0
-        """The local time at which a lock request last ended without a response."""
+        """The local time at which such a request last ended without a response."""
 
     def record_response(self) -> None:
-        """Record that a lock request has received its response."""
+        """Record that a lock request or a release has received its response."""
         self.responded_at = now_seconds()
 
     def record_failure(self) -> None:
-        """Record that a lock request has ended without a response."""
+        """Record that a lock request or a release has ended without a response."""
         self._failed_at = now_seconds()
 
     def raise_if_unresponsive(self, since: float) -> None:
@@ -208,11 +208,14 @@ class ThreadCalls:
 
         def send_in_time() -> _T:
             lane.raise_if_unresponsive(asked_at)
-            left = claim.give_up_at - now_seconds()
+            sent_at = now_seconds()
+            left = claim.give_up_at - sent_at
             try:
                 return send(min(timeout_seconds, max(left, MIN_REQUEST_SECONDS)))
             except BackendUnavailableError as error:
-                if not is_final(error):  # Otherwise the other tasks would pause and retry.
+                responded_at = self._backend.responded_at(self._backend.server_of(claim.bound))
+                is_only_slow = responded_at > (sent_at + now_seconds()) / 2
+                if not (is_final(error) or is_only_slow):  # The other tasks would pause and retry.
                     lane.record_failure()
                 raise
 
@@ -243,7 +246,21 @@ class ThreadCalls:
         timeout_seconds: float,
         on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
-        future = self._submit_release(hold.bound.release, hold, timeout_seconds, RELEASE_ATTEMPTS)
+        asked_at = now_seconds()
+        lane = self._lane(hold.bound)
+
+        def send(hold: Hold) -> ReleaseResponse:
+            if now_seconds() - asked_at >= timeout_seconds:
+                lane.raise_if_unresponsive(asked_at)  # The heartbeat takes over.
+            try:
+                response = hold.bound.release(hold, timeout_seconds, RELEASE_ATTEMPTS)
+            except BackendUnavailableError:
+                lane.record_failure()
+                raise
+            lane.record_response()
+            return response
+
+        future = self._submit_release(send, hold)
         future.add_done_callback(lambda done: on_response(done.exception() or done.result()))
 
     def withdraw(

@@ -173,6 +173,14 @@ class Backend(ABC):
         """
         return None
 
+    def responded_at(self, server: Hashable) -> float:
+        """Return the local time of a recent response from this :meth:`server_of`, or 0. No I/O.
+
+        It must cover the responses after which a call still has to wait: those to a handshake, to
+        one of the call's several requests, or to a caller ahead of it.
+        """
+        return 0.0
+
     def group_of(self, target: Claim | Hold) -> Hashable:
         """Identify the renewals or keepalives that are sent together with this one, without I/O.
 

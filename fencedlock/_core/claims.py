@@ -166,6 +166,9 @@ class ClaimQueue(Protocol):
     def failed(self, claim: Claim, error: BackendUnavailableError) -> None:
         """Record that the request of a member got no response."""
 
+    def give_up_at(self, claim: Claim, outage_timeout: float) -> float:
+        """Return the claim's deadline or the end of the outage timeout, whichever is first."""
+
     def leave(self, claim: Claim, hold: Hold | None = None) -> None:
         """Record that a claim has become this hold or, without one, has given up."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 
 from fencedlock._core.failures import began_at
@@ -22,6 +21,9 @@ This lets ``acquire(timeout=0.01)`` get a free lock, and keeps it from mistaking
 an unreachable server.
 """
 
+SLOW_RETRY_FACTOR = 4
+"""How much more time a request gets after ``outage_timeout`` has cut it short on a slow server."""
+
 SHORT_SECONDS = 0.25
 """The error of a request that had less time than this is not reported to the caller.
 
@@ -34,12 +36,12 @@ class Retries:
 
     Args:
         deadline: When the caller stops waiting. May be infinite.
-        outage_timeout: How many seconds a caller without a deadline waits for a silent server.
+        outage_timeout: How many seconds the requests may fail before the caller gives up.
     """
 
     def __init__(self, deadline: float, outage_timeout: float) -> None:
         self.give_up_at: float = deadline
-        """The caller's deadline or, if it has none, the end of the outage timeout."""
+        """The caller's deadline or the end of the outage timeout, whichever comes first."""
         self.retry_at: float = 0.0
         self._outage_timeout = outage_timeout
         self._failures = 0
@@ -47,8 +49,7 @@ class Retries:
 
     def failed(self, error: BackendUnavailableError, now: float) -> None:
         """Record that a request got no response, and plan the next one."""
-        if self.give_up_at == math.inf:
-            self.give_up_at = (began_at(error) or now) + self._outage_timeout
+        self.give_up_at = min(self.give_up_at, (began_at(error) or now) + self._outage_timeout)
         had_time = self.give_up_at - self.retry_at >= SHORT_SECONDS
         if self._error is None or had_time:
             self._error = error

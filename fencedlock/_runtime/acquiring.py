@@ -15,13 +15,20 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.failures import add_context, is_final, is_kind_conflict, was_sent
+from fencedlock._core.claims import MAX_WAITER_TTL_SECONDS, Claim, Hold
+from fencedlock._core.failures import (
+    add_context,
+    began_at,
+    is_final,
+    is_kind_conflict,
+    record_attempt,
+    was_sent,
+)
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.shared_locks import READ, PermitRequest
-from fencedlock._core.waiting import SLOW_SECONDS, Retries
+from fencedlock._core.waiting import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR, SLOW_SECONDS, Retries
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import nesting
 from fencedlock._runtime.client_state import ClientState
@@ -54,6 +61,9 @@ LISTENING_SECONDS = 1.0
 
 After that it goes on without notifications, and polls the server more often.
 """
+
+POLL_SECONDS_PER_CLAIM = 0.01
+"""Keeps the polls with which a client's waiters look for an outage below 100 per second."""
 
 
 class Acquisition(ABC):
@@ -241,9 +251,10 @@ class Acquisition(ABC):
         """Sleep until the claim is granted or closed, has to poll the server, or times out."""
         if not self._log_at:
             self._log_at = response.asked_at + SLOW_SECONDS
+        wake_at = min(self._deadline, self._outage_poll_at())
         while claim.grant is None and not claim.closed:
             now = now_seconds()
-            poll_at = min(self._deadline, claim.recheck_at)
+            poll_at = min(wake_at, claim.recheck_at)
             if now >= poll_at or claim.take_poll_request():
                 return
             # Most claims are granted before their first keepalive, so it is scheduled late.
@@ -266,34 +277,54 @@ class Acquisition(ABC):
                 seconds = min(self._deadline - now_seconds(), SLOW_SECONDS)
                 await self.sleep(claim, seconds, at_server=False)
 
-    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:
+    # Every acquisition runs this method, so it is not split into further calls.
+    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:  # noqa: C901
         """Request the lock until the server responds. With ``join``, join its queue if it is busy.
 
         Raises:
-            BackendUnavailableError: The server has not responded within the caller's time.
+            BackendUnavailableError: The server has not responded within the caller's time, or
+                within the outage timeout. See decision 42.
         """
         state = self.state
         retries: Retries | None = None
+        outage_seconds = state.outage_timeout
+        limit_seconds = (
+            self._limit_in_outage(claim) if state.outage.since else state.silence_seconds
+        )
         while True:
             give_up_at = claim.give_up_at if retries is None else retries.give_up_at
             seconds = self.settings.request_seconds
             if give_up_at != math.inf:
                 seconds = state.seconds_for_claim(claim, give_up_at)
+            is_shortened = seconds > limit_seconds
+            if is_shortened:
+                seconds = limit_seconds
             existed_before = claim.may_exist
+            asked_at = now_seconds()
             try:
                 if join and not self.is_listening():
                     seconds = await self._listen(claim, seconds)
-                claim.sending(now_seconds())
+                claim.sending(asked_at)
                 # Whoever closes the claim reads may_exist afterwards, so one of us sees the other.
                 if claim.closed:
                     claim.not_sent(existed_before=existed_before)
                     return Gone()
                 response = await self.send(claim, join, seconds)
             except (BackendError, ConfigurationError) as error:
-                _record_failure(state, claim, error, existed_before=existed_before)
+                if not was_sent(error):
+                    claim.not_sent(existed_before=existed_before)
+                may_be_slow = is_shortened and isinstance(error, BackendUnavailableError)
+                if may_be_slow and state.is_only_slow(claim.bound, asked_at, seconds):
+                    limit_seconds *= SLOW_RETRY_FACTOR
+                    # The next request may fail at once, because this one is still pending.
+                    used_seconds = min(seconds, now_seconds() - asked_at)
+                    outage_seconds = max(outage_seconds, SLOW_RETRY_FACTOR * used_seconds)
+                    self.raise_if_ended()
+                    continue
+                _record_failure(state, claim, error, asked_at)
                 if not isinstance(error, BackendUnavailableError) or is_final(error):
                     raise
-                retries = retries or Retries(claim.give_up_at, state.outage_timeout)
+                retries = retries or Retries(claim.give_up_at, outage_seconds)
                 retries.failed(error, now_seconds())
             else:
                 if claim.queue or claim.shared or state.outage.since:
@@ -305,10 +336,10 @@ class Acquisition(ABC):
 
     async def _listen(self, claim: Claim, request_seconds: float) -> float:
         """Subscribe to notifications. Return how much of the request's timeout is left."""
-        began_at = now_seconds()
+        until = now_seconds() + request_seconds
         await self.listen(claim, min(request_seconds, LISTENING_SECONDS))
         self.raise_if_ended()
-        return self.state.seconds_for_claim(claim, began_at + request_seconds)
+        return self.state.seconds_for_claim(claim, until)
 
     async def _pause_before_retry(self, claim: Claim, retries: Retries) -> None:
         """Sleep until the next retry, or raise the error if there is no time for one."""
@@ -324,6 +355,23 @@ class Acquisition(ABC):
             raise retries.take_error()
 
     # --- decisions of the loop
+
+    def _limit_in_outage(self, claim: Claim) -> float:
+        """Return the most time for a first request. The part of an outage in the backlog counts."""
+        state = self.state
+        if claim.queue is None:
+            return state.silence_seconds
+        seconds_left = claim.queue.give_up_at(claim, state.outage_timeout) - now_seconds()
+        return min(state.silence_seconds, max(seconds_left, MIN_REQUEST_SECONDS))
+
+    def _outage_poll_at(self) -> float:
+        """Return when a waiter polls the server, if keepalives would reveal an outage too late."""
+        state = self.state
+        if state.silence_seconds >= MAX_WAITER_TTL_SECONDS:
+            return math.inf
+        return now_seconds() + max(
+            state.silence_seconds, len(state.claims) * POLL_SECONDS_PER_CLAIM
+        )
 
     def _request_permits(self, claim: Claim, request: PermitRequest) -> None:
         """Make this a claim on a shared lock.
@@ -454,14 +502,11 @@ def _record_response(state: ClientState, claim: Claim, response: ClaimResponse) 
 
 
 def _record_failure(
-    state: ClientState, claim: Claim, error: FencedLockError, *, existed_before: bool
+    state: ClientState, claim: Claim, error: FencedLockError, asked_at: float
 ) -> None:
-    """Record that a request has failed, and add the lock's name to a backend's error.
-
-    ``existed_before`` is the value that ``claim.may_exist`` had before the request.
-    """
-    if not was_sent(error):
-        claim.not_sent(existed_before=existed_before)
+    """Record that a request has failed, and add the lock's name to a backend's error."""
+    if isinstance(error, BackendUnavailableError) and began_at(error) is None:
+        record_attempt(error, sent=was_sent(error), asked_at=asked_at)
     if isinstance(error, BackendUnavailableError) and not state.closed:
         state.outage.began(error, state.backend.server_of(claim.bound))
     if isinstance(error, BackendError) and error.lock is None:
@@ -546,7 +591,7 @@ def log_holder(state: ClientState, claim: Claim) -> None:
     info: LockInfo | FencedLockError
     try:
         seconds = state.seconds_for_claim(claim, claim.give_up_at)
-        info = claim.bound.inspect(seconds, Detail.NO_LEASES)
+        info = claim.bound.inspect(min(seconds, state.silence_seconds), Detail.NO_LEASES)
     except FencedLockError as error:
         info = error
     log_long_wait(claim, info)

@@ -244,9 +244,9 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
 
 def _send_release(settings: HandleSettings, hold: Hold) -> ReleaseResponse | Exception | None:
     """Send a release. Return its response or its error, or None if there is no time for it."""
-    seconds = settings.request_seconds
+    seconds = settings.release_seconds
     if hold.lease_seconds != settings.lease_seconds:  # renew(ttl) has changed the lease
-        seconds = settings.state.request_seconds(hold.lease_seconds)
+        seconds = settings.state.release_seconds(hold.lease_seconds)
     deadline = hold.release_deadline
     try:
         if deadline is None:

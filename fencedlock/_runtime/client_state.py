@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 from fencedlock._core.backend import Backend, BackendFactory
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -21,7 +21,7 @@ from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.owners import Owner
 from fencedlock._core.responses import ClaimResponse
 from fencedlock._core.shared_locks import Allocation, Limit
-from fencedlock._core.waiting import MIN_REQUEST_SECONDS
+from fencedlock._core.waiting import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import current_greenlet_id
 from fencedlock._platform.interrupts import make_mutex
@@ -34,9 +34,11 @@ from fencedlock._runtime.owners import current_owner, new_client_id
 from fencedlock._runtime.reporting import LongWaits, Outage
 from fencedlock._runtime.scheduler import Collected, Scheduler
 from fencedlock._runtime.statistics import Recorder
-from fencedlock.errors import BackendError, ConfigurationError
+from fencedlock.errors import BackendError, BackendUnavailableError, ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
+
+_T = TypeVar("_T")
 
 REQUEST_FRACTION_OF_LEASE = 0.3
 """The timeout of a request as a fraction of its lease, which leaves time for a retry."""
@@ -92,8 +94,7 @@ class ClientState:
     Args:
         make_backend: Creates the backend. A forked child calls it again.
         ttl: The default lease length in seconds.
-        outage_timeout: How many seconds a caller without a timeout waits for an unresponsive
-            server.
+        outage_timeout: How many seconds a caller waits for an unresponsive server.
         callbacks: The callbacks for locks that have none of their own.
         bind_to_new_lock: Binds a callback to a new lock object, if the original one is gone.
         takes_over: Whether the client frees the locks of ended processes on this host, and lets
@@ -116,6 +117,8 @@ class ClientState:
     ) -> None:
         self.ttl: float = ttl
         self.outage_timeout: float = outage_timeout
+        self.silence_seconds: float = max(outage_timeout, MIN_REQUEST_SECONDS)
+        """How long a caller waits for a response. It does not apply to the heartbeat."""
         self.callbacks: Callbacks = callbacks
         self.bind_to_new_lock: weakref.WeakMethod[BindCallback] = bind_to_new_lock
         self.takes_over: bool = takes_over
@@ -335,6 +338,30 @@ class ClientState:
         """Return the timeout for a request of a claim whose caller gives up at ``deadline``."""
         least = MIN_OUTAGE_REQUEST_SECONDS if self.outage.since else MIN_REQUEST_SECONDS
         return min(self.request_seconds(claim.lease_seconds), max(least, deadline - now_seconds()))
+
+    def release_seconds(self, lease_seconds: float) -> float:
+        """Return the timeout for each of a caller's two attempts to release a lock."""
+        limit_seconds = max(self.outage_timeout / 2, MIN_REQUEST_SECONDS)
+        return min(self.request_seconds(lease_seconds), limit_seconds)
+
+    def is_only_slow(self, bound: BoundLock | None, asked_at: float, seconds: float) -> bool:
+        """Return True if the server still responded in the second half of a failed call's time."""
+        server = None if bound is None else self.backend.server_of(bound)
+        halfway_at = min(asked_at + seconds, now_seconds()) - seconds / 2
+        return self.backend.responded_at(server) > halfway_at
+
+    def ask(self, bound: BoundLock | None, request: Callable[[float], _T]) -> _T:
+        """Make a request that is safe to repeat, and let ``outage_timeout`` limit the wait."""
+        seconds = self.silence_seconds
+        while seconds < self.backend.request_timeout_seconds:
+            asked_at = now_seconds()
+            try:
+                return request(seconds)
+            except BackendUnavailableError:
+                if not self.is_only_slow(bound, asked_at, seconds):
+                    raise
+            seconds *= SLOW_RETRY_FACTOR
+        return request(self.backend.request_timeout_seconds)
 
     def expires_at(self, target: Claim | Hold) -> Callable[[], float]:
         """Return a function that gives the time at which the server drops the target by itself."""

@@ -32,6 +32,7 @@ class HandleSettings:
         "lease_seconds",
         "max_hold_seconds",
         "permit_request",
+        "release_seconds",
         "request_seconds",
         "state",
         "superseded",
@@ -53,6 +54,7 @@ class HandleSettings:
         self.max_hold_seconds: float | None = max_hold_seconds
         self.request_seconds: float = entry.state.request_seconds(lease_seconds)
         """The timeout of a request, calculated in advance."""
+        self.release_seconds: float = entry.state.release_seconds(lease_seconds)
         self.fair: bool = fair
         self.permit_request: PermitRequest | None = permit_request
         self.latest: Hold | None = None

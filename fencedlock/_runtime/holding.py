@@ -300,7 +300,7 @@ def sync_depth(state: ClientState, hold: Hold) -> None:
     """Send the depth of a hold to the server now, if it has changed."""
     if not hold.is_synced and hold.state is LeaseState.HELD:
         try:
-            _send_renewal(state, hold, state.request_seconds(hold.lease_seconds))
+            _send_renewal(state, hold, state.release_seconds(hold.lease_seconds))
         except FencedLockError:
             pass  # the next renewal carries the depth too
 
@@ -322,9 +322,13 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float 
     timeout_seconds = state.request_seconds(min(hold.lease_seconds, lease_seconds))
     if deadline != math.inf and hold.claim.blocking:
         timeout_seconds = state.seconds_for_claim(hold.claim, deadline)
+
+    def send(limit_seconds: float) -> None:
+        _send_renewal(state, hold, min(timeout_seconds, limit_seconds), deadline, manual=True)
+
     try:
         hold.change_lease(lease_seconds, now_seconds())
-        _send_renewal(state, hold, timeout_seconds, deadline, manual=True)
+        state.ask(hold.bound, send)
     except LockLostError:
         raise
     except BaseException as error:
@@ -347,18 +351,22 @@ def _send_renewal(
     """Renew a hold in the calling thread. Raises the same errors as :func:`renew`.
 
     A ``manual`` renewal is retried for as long as the timeout allows. Any other is retried once,
-    because the heartbeat will send the same data. Nothing is retried after ``deadline``.
+    because the heartbeat will send the same data. Nothing is retried after ``deadline``, or after
+    the outage timeout.
     """
     operation = hold.operation
-    give_up_at = now_seconds() + timeout_seconds
+    began_at = now_seconds()
+    give_up_at = began_at + timeout_seconds
     attempts = 0
     while True:
         (response,) = state.backend.renew([hold], timeout_seconds, exact=manual)
         attempts += 1
         if not isinstance(response, BackendUnavailableError) or now_seconds() >= deadline:
             break
+        if now_seconds() >= began_at + state.silence_seconds:
+            break
         if deadline != math.inf:
-            timeout_seconds = state.seconds_for_claim(hold.claim, deadline)
+            timeout_seconds = min(timeout_seconds, state.seconds_for_claim(hold.claim, deadline))
         if attempts == 1:
             continue
         left = give_up_at - now_seconds()

@@ -301,10 +301,11 @@ class LocalQueue:
         return bool([member for member in list(self._members) if now < member.alive_until])
 
     def give_up_at(self, claim: Claim, outage_timeout: float) -> float:
-        """Return the claim's deadline or, if it has none, the end of the outage timeout."""
-        if self._error is None or claim.give_up_at != math.inf:
+        """Return the claim's deadline or the end of the outage timeout, whichever is first."""
+        if self._error is None:
             return claim.give_up_at
-        return max(self._backlog.get(claim, math.inf), self._failing_since) + outage_timeout
+        queued_at = self._backlog.get(claim) or self._members.get(claim) or math.inf
+        return min(claim.give_up_at, max(queued_at, self._failing_since) + outage_timeout)
 
     def knows_lock_is_busy(self, claim: Claim) -> bool:
         """Return True if a claim whose time is over may report a timeout without a request.

@@ -98,7 +98,7 @@ class Outage:
         if server not in self._logged and not is_final(error):
             self._logged.add(server)
             leases = "Held locks stay valid until their leases expire. "
-            text = "%s. %sRetrying until each waiting call reaches its timeout"
+            text = "%s. %sRetrying until each waiting call reaches its timeout or outage_timeout"
             logger.warning(text, str(error).rstrip("."), leases if self._holds() else "")
 
     def answered(self, response: ClaimResponse, server: Hashable) -> None:

@@ -226,8 +226,8 @@ class CallerOwnedLock(TaskLock):
             busy when the timeout expired.
 
         Raises:
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
+            BackendUnavailableError: The server did not respond within ``timeout`` or within the
+                client's ``outage_timeout``, whichever ended first.
             BackendError: The server returned an error.
             AcquireCancelledError: The client was closed during the wait.
             LockLostError: This task lost the lock earlier and has not released it yet.
@@ -319,8 +319,8 @@ class ObjectOwnedLock(TaskLock):
             busy when the timeout expired.
 
         Raises:
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
+            BackendUnavailableError: The server did not respond within ``timeout`` or within the
+                client's ``outage_timeout``, whichever ended first.
             BackendError: The server returned an error.
             AcquireCancelledError: The client was closed during the wait.
             WouldDeadlockError: The thread that runs the event loop holds the lock.

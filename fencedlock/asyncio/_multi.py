@@ -157,7 +157,7 @@ class MultiLock(BaseMultiLock[TaskLock]):
                 lock = pending.pop()
                 try:
                     begun = end(lock)
-                    seconds = handle_of(lock).settings.request_seconds if is_responding else 0
+                    seconds = handle_of(lock).settings.release_seconds if is_responding else 0
                     async with asyncio.timeout(seconds):
                         await begun
                 except FencedLockError as error:

@@ -208,7 +208,7 @@ def release(
             pending.end(None)
         else:
             on_response = partial(_finish_release, state, hold, pending)
-            session.calls.release(hold, state.request_seconds(hold.lease_seconds), on_response)
+            session.calls.release(hold, state.release_seconds(hold.lease_seconds), on_response)
     except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
         hold.state = _RELEASED
         state.scheduler.dropped(hold)

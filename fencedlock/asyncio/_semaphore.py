@@ -175,8 +175,8 @@ class Semaphore(BaseSemaphore[Permit]):
             AcquireCancelledError: The client was closed during the wait.
             ConfigurationError: The name is in use by a lock or a read-write lock, or the client is
                 closed.
-            BackendUnavailableError: The server did not respond within ``timeout``. If you pass no
-                timeout, the limit is the client's ``outage_timeout``.
+            BackendUnavailableError: The server did not respond within ``timeout`` or within the
+                client's ``outage_timeout``, whichever ended first.
             BackendError: The server returned an error.
             ValueError: ``timeout`` is combined with ``blocking=False``.
         """

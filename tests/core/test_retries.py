@@ -32,9 +32,10 @@ def test_the_pause_doubles_up_to_a_limit() -> None:
 
 
 @pytest.mark.parametrize(
-    ("deadline", "give_up_at"), [(2.0, 2.0), (100.0, 100.0), (math.inf, 1 + OUTAGE_SECONDS)]
+    ("deadline", "give_up_at"),
+    [(2.0, 2.0), (100.0, 1 + OUTAGE_SECONDS), (math.inf, 1 + OUTAGE_SECONDS)],
 )
-def test_only_a_caller_without_a_deadline_has_an_outage_timeout(
+def test_retries_end_at_the_deadline_or_the_outage_timeout(
     deadline: float, give_up_at: float
 ) -> None:
     retries = Retries(deadline, OUTAGE_SECONDS)

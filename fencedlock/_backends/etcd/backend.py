@@ -166,6 +166,9 @@ class EtcdBackend(Backend):
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
         self.session.inbox.open(listener, timeout_seconds)
 
+    def responded_at(self, server: Hashable) -> float:  # noqa: ARG002
+        return self.connections.round_trips.responded_at
+
     def was_disconnected(self) -> bool:
         return self.connections.was_disconnected()
 

@@ -741,6 +741,8 @@ class Connections:
         self.round_trips.failed()
         with self._mutex:
             self._has_failed = True
+            if index in self._channels and not is_disconnected(self._channels[index]):
+                self.round_trips.connected()
             now = now_seconds()
             if (
                 index not in self._channels

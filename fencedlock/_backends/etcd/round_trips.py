@@ -30,12 +30,18 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self._latest: tuple[float, ...] = ()
+        self.responded_at: float = 0.0
         self._is_responding = False
 
     def responded(self, seconds: float) -> None:
         """Record that a call has received its response after this time."""
         self._latest = (*self._latest, seconds)[-_SAMPLES:]
+        self.responded_at = now_seconds()
         self._is_responding = True
+
+    def connected(self) -> None:
+        """Count the client's first handshake as a response. It used part of a call's timeout."""
+        self.responded_at = self.responded_at or now_seconds()
 
     def failed(self) -> None:
         """Record that a call has received no response."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
 from typing import TypeVar, cast
@@ -174,6 +174,9 @@ class PostgreSQLBackend(Backend):
         maintain_by: Callable[[float], object],
     ) -> None:
         self._server.pool.schedule_trimming_with(maintain_by)
+
+    def responded_at(self, server: Hashable) -> float:  # noqa: ARG002
+        return self._server.responded_at
 
     def was_disconnected(self) -> bool:
         return self._server.pool.was_disconnected()

@@ -23,6 +23,7 @@ from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.schema import ON_PRIMARY
 from fencedlock._backends.postgresql.settings import Target
+from fencedlock._backends.progress import Progress
 from fencedlock._core.failures import record_attempt, with_reason
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
@@ -113,7 +114,9 @@ class Connection:
         """False during a query, and for ever if a query was cut short."""
 
     @classmethod
-    def open(cls, target: Target, timeout_seconds: float, *, was_reached: bool) -> Connection:
+    def open(
+        cls, target: Target, timeout_seconds: float, progress: Progress, *, was_reached: bool
+    ) -> Connection:
         """Connect, and make sure that locks can work on the server.
 
         The parameter ``connect_timeout`` limits the handshake with each host, and
@@ -122,6 +125,7 @@ class Connection:
         Raises:
             BackendError: There is no connection, or the server is unsuitable.
         """
+        began_at = now_seconds()
         parameters = _parameters(target, timeout_seconds, was_reached=was_reached)
         connect = partial(_PsycopgConnection.connect, autocommit=True, **parameters)
         try:
@@ -135,7 +139,9 @@ class Connection:
         else:
             connection = cls(opened, target)
             try:
+                progress.handshake_advanced(began_at)
                 connection._greet(timeout_seconds, was_reached=was_reached)
+                progress.handshake_advanced(began_at)
             except BaseException:
                 connection.close()
                 raise
@@ -297,7 +303,8 @@ class Connection:
             f"{OWN_PATH}SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity "
             f"WHERE pid = {self._process_id} AND query LIKE '%fencedlock.%'"
         )
-        with closing(Connection.open(self.target, timeout_seconds, was_reached=True)) as other:
+        open_other = partial(Connection.open, self.target, timeout_seconds, Progress())
+        with closing(open_other(was_reached=True)) as other:
             other.query(sql, now_seconds() + timeout_seconds)
 
     def interrupt(self) -> None:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.settings import Target
+from fencedlock._backends.progress import Progress
 from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.threads import run_in_background
@@ -62,6 +63,7 @@ class Hosts:
         self._demoted: Target | None = None
         self._timeout_seconds = timeout_seconds
         self._on_switch = on_switch
+        self.progress: Progress = Progress()
 
     @property
     def are_known(self) -> bool:
@@ -84,7 +86,9 @@ class Hosts:
             resolved = _split(self._resolve())
             self._order = self._order or resolved  # Another thread may have been faster.
         if not self.are_several:
-            return Connection.open(self._order[0], self._timeout_seconds, was_reached=was_reached)
+            return Connection.open(
+                self._order[0], self._timeout_seconds, self.progress, was_reached=was_reached
+            )
         connection = self._race(was_reached=was_reached)
         host = connection.target
         previous = self._current
@@ -132,7 +136,9 @@ class Hosts:
     def _try(self, host: Target, *, was_reached: bool) -> _Outcome:
         connection = None
         try:
-            connection = Connection.open(host, self._timeout_seconds, was_reached=was_reached)
+            connection = Connection.open(
+                host, self._timeout_seconds, self.progress, was_reached=was_reached
+            )
             is_suspect = host is self._demoted or connection.lacks_standby(self._timeout_seconds)
             return _Outcome(connection, is_trusted=not is_suspect)
         except Exception as error:

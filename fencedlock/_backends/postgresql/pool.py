@@ -165,7 +165,7 @@ class Pool:
         self._queue: deque[Loan] = deque()
         self._abandoned: dict[Connection, Worker] = {}
         """The connections that have left their slots, until their requests are cancelled."""
-        self._responded_at = 0.0
+        self.responded_at: float = 0.0
         self._patience_seconds = 0.0
         self._heartbeat_thread: int | None = None
         """The thread that calls :meth:`trim`. No lease is renewed while it waits in the queue."""
@@ -209,7 +209,7 @@ class Pool:
         if slot is not None and slot.connection is not None:
             if slot.connection.is_usable and not self._is_closed:
                 slot.used_at = now_seconds()
-                self._responded_at = slot.used_at
+                self.responded_at = slot.used_at
                 self._patience_seconds = slot.connection.patience_seconds
             else:
                 self._lose(slot)
@@ -257,7 +257,7 @@ class Pool:
                 wakeup.wait(min(loan.until, check_at) - now_seconds())
             if not loan.is_urgent:
                 seconds = max(loan.timeout_seconds, self._patience_seconds)
-                loan.until = max(loan.until, self._responded_at + seconds)
+                loan.until = max(loan.until, self.responded_at + seconds)
             if self._is_closed or now_seconds() >= loan.until:
                 why = "it has not responded to earlier requests"
                 raise refusals.unavailable(self._target, why, sent=False)

@@ -27,6 +27,9 @@ from fencedlock.errors import BackendError, BackendUnavailableError
 
 _READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
 
+HANDSHAKE_ROUND_TRIPS = 8
+"""A handshake that takes longer than this was delayed by something other than distance."""
+
 _CONFIRM = "SELECT fencedlock.confirm_v1()"
 
 CONFIRM_DELAY_SECONDS = 0.001
@@ -57,8 +60,7 @@ class Server:
     """The connections, the clock estimate and the floors of one client.
 
     Any thread may call the methods. ``floors`` is replaced only before the first request,
-    ``_prefix`` only ever changes to one value and ``is_behind_proxy`` is a hint, so there is no
-    mutex.
+    ``_prefix`` only ever changes to one value and the other fields are hints, so there is no mutex.
     """
 
     def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
@@ -74,6 +76,8 @@ class Server:
         self.is_behind_proxy: bool = False
         """True if a pooler or a proxy has answered the latest new connection."""
         self._contact = contact
+        self._handshake_seconds = 0.0
+        """How long the last handshake took. psycopg does not reveal the steps of a handshake."""
         self._prefix = ""
         """What precedes each request if the database's default isolation level is a higher one."""
 
@@ -82,12 +86,22 @@ class Server:
         """False until a client of ``django://`` first tries to connect."""
         return self._hosts.are_known
 
+    @property
+    def responded_at(self) -> float:
+        """The local time of the last response to a request or to a slow handshake."""
+        return max(self.pool.responded_at, self._hosts.progress.responded_at)
+
     def inherit(self, parent: Server) -> None:
         """In a forked child, continue with the floors of the parent process."""
         self.floors = parent.floors.inherited()
 
     def _open(self) -> Connection:
+        began_at = now_seconds()
+        self._hosts.progress.expect_handshake(self._handshake_seconds)
         connection = self._hosts.connect(was_reached=self._contact.is_made)
+        greeted_at = connection.hello.asked_at
+        most_seconds = HANDSHAKE_ROUND_TRIPS * (now_seconds() - greeted_at)
+        self._handshake_seconds = min(greeted_at - began_at, most_seconds)
         self._contact.made()
         self.is_behind_proxy = not connection.hello.is_direct
         # This may be another server, whose clock is behind. Its tokens must exceed all that the

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
@@ -181,6 +181,9 @@ class RedisBackend(RedisServer, Backend):
 
     def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:  # noqa: ARG002
         self._subscriber.wait(wakeup, timeout_seconds)
+
+    def responded_at(self, server: Hashable) -> float:  # noqa: ARG002
+        return self.connector.progress.responded_at
 
     def was_disconnected(self) -> bool:
         return self.connections.was_disconnected()

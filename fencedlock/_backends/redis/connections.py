@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
@@ -126,6 +127,7 @@ class Connections:
 
     def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
         self._connector = connector
+        self.progress: Progress = connector.progress
         self._idle: list[Wire] = []
         self._known: set[weakref.ref[Wire]] = set()
         """All connections of the pool that may be open, whether idle or in use."""
@@ -204,7 +206,7 @@ class Connections:
             self._wake_waiter_or_close()
         return reply
 
-    def converse(  # noqa: C901, PLR0912 - inlined, because every request runs it
+    def converse(  # noqa: C901, PLR0912, PLR0915 - inlined, because every request runs it
         self,
         packed: bytes,
         timeout_seconds: float,
@@ -284,9 +286,11 @@ class Connections:
                 waited = True
             else:
                 if self._waiting or self._closed:
+                    self.progress.responded()
                     self._wake_waiter_or_close()
                 if type(reply) is bytes or by_text or not lacks_script(reply):
                     return reply, sent
+                self.progress.responded()
                 packed = with_text(packed)
                 by_text = True
                 waited = True

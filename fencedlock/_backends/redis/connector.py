@@ -10,12 +10,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 from operator import methodcaller
 from types import ModuleType
 from typing import Any
 
 from fencedlock._backends.contact import Contact
+from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.clients import REDIS_PORT, Endpoint
 from fencedlock._backends.redis.first_connection import (
     NO_HANDSHAKE,
@@ -118,6 +120,7 @@ class Connector:
         package = package_of(connection_class)
         self.exceptions: ModuleType = import_module(f"{package}.exceptions")
         self._package = package
+        self.progress: Progress = Progress()
         self._classes: dict[type, type] = {}
         self.socket_timeout_seconds: float | None = self._pool.connection_kwargs.get(
             "socket_timeout"
@@ -154,7 +157,7 @@ class Connector:
 
     def _class_of(self, connection_class: type) -> type:
         """Return the class to use in place of the user's connection class."""
-        return with_socket_wrapper(connection_class, _open_bounded)
+        return with_socket_wrapper(connection_class, partial(_open_bounded, self.progress))
 
     def open(self, wire: Wire, timeout_seconds: float) -> None:
         """Open a connection. Until that has succeeded once, also check what is at the address.
@@ -314,12 +317,16 @@ class Connector:
         )
 
 
-def _open_bounded(connect: Callable[[], socket.socket], timeout_seconds: float) -> BoundedSocket:
+def _open_bounded(
+    progress: Progress, connect: Callable[[], socket.socket], timeout_seconds: float
+) -> BoundedSocket:
     """Open a socket, and leave the rest of the timeout for the handshake of the client package."""
     give_up_at = now_seconds() + timeout_seconds
+    on_step = partial(progress.handshake_advanced, now_seconds())
     sock = call_interruptibly(connect, discard=methodcaller("close"))
     sock.settimeout(max(1e-3, give_up_at - now_seconds()))
-    return BoundedSocket(sock, give_up_at)
+    on_step()
+    return BoundedSocket(sock, give_up_at, on_step)
 
 
 def package_of(connection_class: type) -> str:

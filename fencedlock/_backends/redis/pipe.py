@@ -117,6 +117,10 @@ def _closed_error() -> BackendUnavailableError:
     return BackendUnavailableError("the event loop's connection to the lock server was closed")
 
 
+def _has_succeeded(opening: Future[Wire]) -> bool:
+    return opening.done() and not opening.cancelled() and opening.exception() is None
+
+
 class Pipe:
     """One pipelined connection, which one event loop reads and writes.
 
@@ -275,6 +279,7 @@ class Pipe:
 
     def _parse(self, wire: Wire | None, data: bytes) -> None:
         assert wire is not None
+        self._connections.progress.responded()
         *lines, self._unread = as_lines(self._unread + data).split(b"\r\n")
         if len(self._unread) > _MAX_UNREAD_BYTES:
             raise GarbledError("the response is too long")
@@ -314,7 +319,7 @@ class Pipe:
         )
 
     def _drop_unused(self, opened: Future[Wire]) -> None:
-        if not opened.cancelled() and opened.exception() is None:
+        if _has_succeeded(opened):
             self._connections.drop(opened.result())
 
     def _opened(self, opened: asyncio.Future[Wire]) -> None:
@@ -342,6 +347,7 @@ class Pipe:
         self._descriptor = descriptor
         self._pending = getattr(wire.sock, "pending", None)
         self._alive_at = now_seconds()
+        self._connections.progress.responded()
         while self._backlog:
             if self._backlog[0].is_open:
                 self._send(self._backlog[0])
@@ -425,6 +431,8 @@ class Pipe:
         self._timer_at = _NEVER
         if self._wire is not None:
             self._read()  # Replies may have arrived while the loop was busy.
+        elif self._opening is not None and _has_succeeded(self._opening):
+            self._connections.progress.responded()  # So may the connection.
         now = now_seconds()
         next_at = self._probe_until
         late: deque[Request] = deque()

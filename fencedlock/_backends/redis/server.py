@@ -346,6 +346,7 @@ class RedisServer(ServerTime):
                 return Gone()
             if kind == b"+late":
                 self.learn_time(int(words[1]), asked_at)
+                self.connector.progress.responded()
                 return None
             kind_in_use = words[1].decode()
         except (LookupError, ValueError) as error:

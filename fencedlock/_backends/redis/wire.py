@@ -66,8 +66,11 @@ class BoundedSocket:
     All methods that do not read are delegated to the real socket.
     """
 
-    def __init__(self, sock: socket.socket, give_up_at: float) -> None:
+    def __init__(
+        self, sock: socket.socket, give_up_at: float, on_data: Callable[[], None] | None = None
+    ) -> None:
         self.sock: socket.socket = sock
+        self._on_data = on_data
         self._give_up_at = give_up_at
         self._bytes_left = _MAX_BYTES
 
@@ -99,6 +102,8 @@ class BoundedSocket:
         self._bytes_left -= size
         if self._bytes_left < 0 or now_seconds() > self._give_up_at:
             raise TimeoutError("the response is too large or arrives too slowly")
+        if size and self._on_data is not None:
+            self._on_data()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.sock, name)

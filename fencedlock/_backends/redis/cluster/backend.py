@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from fencedlock._backends.redis.backend import CHUNK, RedisBackend
 from fencedlock._backends.redis.clients import Endpoint
@@ -191,6 +191,11 @@ class ClusterBackend(Backend):
             wakeup.wait(timeout_seconds)
         else:
             node.wait(claim, wakeup, timeout_seconds)
+
+    def responded_at(self, server: Hashable) -> float:
+        if server is not None:
+            return self._topology.node_at(cast("Endpoint", server)).responded_at(None)
+        return max([node.responded_at(None) for node in self._topology.nodes_in_use()], default=0.0)
 
     def was_disconnected(self) -> bool:
         return True in [node.was_disconnected() for node in self._topology.nodes_in_use()]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Executor
 from functools import partial
+from statistics import median_low
 
 from fencedlock._backends.floors import Floors
 from fencedlock._backends.redis.connector import Connector
@@ -348,6 +349,10 @@ class QuorumBackend(Backend):
         # There is no failover to report: a server that was replaced has forgotten its locks.
         self._verify_holds = verify_holds
         self._maintain_by = maintain_by
+
+    def responded_at(self, server: Hashable) -> float:
+        # A majority has responded since this time.
+        return median_low([node.responded_at(server) for node in self._nodes])
 
     def was_disconnected(self) -> bool:
         return True in [node.was_disconnected() for node in self._nodes]

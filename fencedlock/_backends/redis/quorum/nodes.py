@@ -234,6 +234,7 @@ class Node(RedisBackend):
 
     def served(self) -> None:
         """Record that the server has responded to a lock request, and log the end of an outage."""
+        self.connector.progress.responded()
         since = self._away_since
         self._away_since = None
         if since is not None:

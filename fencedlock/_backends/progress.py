@@ -1,0 +1,33 @@
+"""When a server has last responded, which tells a slow call from an outage. See decision 42."""
+
+from __future__ import annotations
+
+from fencedlock._platform.clock import now_seconds
+
+SLOW_HANDSHAKE_SECONDS = 0.2
+"""How long a handshake must have lasted before its steps count as responses.
+
+A proxy in front of a silent server completes handshakes too. If those counted, each new caller
+would keep the earlier callers waiting.
+"""
+
+
+class Progress:
+    """Keeps the time for ``Backend.responded_at``. It is a hint, which any thread may assign."""
+
+    def __init__(self) -> None:
+        self.responded_at: float = 0.0
+
+    def responded(self) -> None:
+        """Record that the server has just responded."""
+        self.responded_at = now_seconds()
+
+    def expect_handshake(self, seconds: float) -> None:
+        """Assume that the server responds for this long, because the steps can't be observed."""
+        if seconds >= SLOW_HANDSHAKE_SECONDS:
+            self.responded_at = now_seconds() + seconds
+
+    def handshake_advanced(self, began_at: float) -> None:
+        """Record a step of the handshake that began at this local time."""
+        if now_seconds() - began_at >= SLOW_HANDSHAKE_SECONDS:
+            self.responded()
