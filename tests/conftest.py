@@ -29,6 +29,7 @@ from tests.support.fixture_types import (
     NewServer,
     ServerOf,
 )
+from tests.support.programs import kill_group
 from tests.support.servers import (
     SERVER_KINDS,
     SYSTEM_FOLDERS,
@@ -36,6 +37,7 @@ from tests.support.servers import (
     RedisServer,
     any_redis_server,
 )
+from tests.support.suites import Suite
 
 pytest_plugins = ["tests.support.everyday"]
 if sys.platform == "win32":
@@ -255,3 +257,14 @@ def ctrl_c() -> Iterator[Callable[[], None]]:
 def name(request: pytest.FixtureRequest) -> str:
     """A lock name that no other test uses."""
     return f"{request.node.name}/{next(_numbers)}"
+
+
+@pytest.fixture
+def suite() -> Iterator[Suite]:
+    """A folder in which a test can start runs of pytest."""
+    with tempfile.TemporaryDirectory(prefix="fl", ignore_cleanup_errors=True) as folder:
+        made = Suite(Path(folder))
+        yield made
+        for run in made.runs:
+            with run:
+                kill_group(run.pid)

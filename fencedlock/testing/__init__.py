@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import cache
 from typing import Any, Protocol
 
 from fencedlock._api.base_lock import BaseLock
@@ -201,15 +202,27 @@ def shared_fixture(
     return pytest.fixture(share, scope="session", name=name or function.__name__, autouse=autouse)
 
 
-def one_of(name: str, choices: Sequence[Any], *, timeout: float | timedelta | None = None) -> Any:
-    """Create a pytest fixture that lends each test one value from a pool.
+def one_of(
+    name: str,
+    choices: Sequence[Any],
+    *,
+    scope: str | Callable[[str, Any], str] = "function",
+    timeout: float | timedelta | None = None,
+) -> Any:
+    """Create a pytest fixture that lends one value from a pool to each test or each worker.
 
-    No two tests have the same value at the same time, even in different workers or on different
+    No two workers have the same value at the same time, even in different test runs or on different
     hosts that use the same lock server. A test waits if all values are in use.
 
     Args:
-        name: The name of the pool.
-        choices: The values to lend, such as port numbers or test accounts.
+        name: The name of the pool. Test runs that use the same name never get the same value, even
+            if their lists of choices differ.
+        choices: The values to lend, such as database numbers or test accounts. A value can be a
+            string, bytes, a number, a path, a UUID or an enum member, or a tuple, list, set,
+            dictionary or dataclass of those. A repeated value counts once.
+        scope: How long a worker keeps its value, as in ``pytest.fixture``: ``"function"`` (the
+            default), ``"class"``, ``"module"``, ``"package"``, ``"session"``, or a function that
+            returns one of them.
         timeout: How long a test waits for a value before it fails, in seconds or as a
             ``timedelta``. By default, there is no limit.
 
@@ -217,26 +230,35 @@ def one_of(name: str, choices: Sequence[Any], *, timeout: float | timedelta | No
         The fixture. Assign it to a variable in ``conftest.py`` or in a test module.
 
     Raises:
-        ConfigurationError: ``choices`` is empty, or is not a sequence such as a list.
+        ConfigurationError: ``choices`` is empty, is not a sequence such as a list, or contains a
+            value of another type than those above. Or ``scope`` is not one of pytest's scopes.
 
     Example:
         >>> from fencedlock.testing import one_of
         >>> browser_port = one_of("browsers", [9222, 9223])
         >>> def test_page(browser_port):
         ...     assert browser_port in (9222, 9223)
+        >>> redis_db = one_of("redis-db", range(1, 16), scope="session")
     """
     import pytest
 
-    from fencedlock.testing._needs import Need
+    from fencedlock.testing._choices import digest_of
+    from fencedlock.testing._needs import SCOPES, Need, Pool
     from fencedlock.testing._run import Run
 
     if isinstance(choices, str) or not isinstance(choices, Sequence) or not choices:
         raise ConfigurationError(f"one_of needs a list of choices, not {choices!r:.80}")
-    need = Need.permit(name, len(choices), timeout)
+    if not callable(scope) and scope not in SCOPES:
+        raise ConfigurationError(f"pytest has no scope {scope!r}: use one of {', '.join(SCOPES)}")
+    by_lock = {f"{name} (value {digest_of(choice)})": choice for choice in choices}
+
+    @cache
+    def need_for(resolved_scope: str) -> Need:
+        return Need.value(Pool(name, tuple(by_lock), resolved_scope), timeout)
 
     def choose(request: pytest.FixtureRequest) -> Any:
-        return choices[Run.of(request.config).choose(need, request)]
+        return by_lock[Run.of(request.config).choose(need_for(request.scope), request)]
 
-    choose.__doc__ = f"A {name} that no other test has."
-    vars(choose)["fencedlock_need"] = need
-    return pytest.fixture(choose)
+    choose.__doc__ = f"A {name} that no other worker has."
+    vars(choose)["fencedlock_need_for"] = need_for
+    return pytest.fixture(choose, scope=scope)  # type: ignore[arg-type]

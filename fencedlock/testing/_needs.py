@@ -15,6 +15,7 @@ from fencedlock._api.permits import MAX_VALUE
 from fencedlock._api.rwlock import READ_REQUEST, WRITE_REQUEST
 from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock.errors import ConfigurationError, FencedLockError
+from fencedlock.testing._choices import digest_of
 from fencedlock.testing._pytest_internals import fixtures_of
 
 SHARED = READ_REQUEST
@@ -23,13 +24,48 @@ ALONE = WRITE_REQUEST
 MARK_ERRORS = (FencedLockError, TypeError, ValueError)
 """The exceptions that wrong arguments of a mark can cause."""
 
+_NODES: dict[str, type[pytest.Collector | pytest.Item]] = {
+    "session": pytest.Session,
+    "package": pytest.Package,
+    "module": pytest.Module,
+    "class": pytest.Class,
+    "function": pytest.Item,
+}
+SCOPES = list(_NODES)
+"""pytest's scopes, beginning with the widest."""
+
+
+class Pool(NamedTuple):
+    """The values of a ``one_of()`` fixture, and the scope for which a worker keeps its value."""
+
+    name: str
+    locks: tuple[str, ...]
+    """The name of each value's lock."""
+    scope: str
+
+    def node_around(self, item: pytest.Item) -> object:
+        """Return the class, module or other node whose tests share a value with this test."""
+        return item.getparent(_NODES[self.scope]) or item
+
 
 class Need(NamedTuple):
-    """A lock that a test has to hold. All tests acquire their locks in the order of the names."""
+    """A lock that a test has to hold, or a pool from which it needs a value."""
 
     name: str
     permit_request: PermitRequest
     timeout: float | timedelta | None
+    pool: Pool | None = None
+
+    @property
+    def place(self) -> tuple[int, str]:
+        """The need's place in the order in which all tests acquire: by scope, and then by name."""
+        return SCOPES.index(self.pool.scope if self.pool else "function"), self.name
+
+    @classmethod
+    def value(cls, pool: Pool, timeout: float | timedelta | None) -> Need:
+        """Return the need for one value of a pool. Each set of values has its own semaphore."""
+        name = f"{pool.name} (list {digest_of(set(pool.locks))})"
+        return cls.permit(name, len(pool.locks), timeout)._replace(pool=pool)
 
     @classmethod
     def permit(cls, name: str, count: int, timeout: float | timedelta | None) -> Need:
@@ -73,8 +109,8 @@ def fencedlock(
 
 
 def in_order(needs: Iterable[Need]) -> list[Need]:
-    """Sort needs by name. If a name occurs twice, the exclusive need comes first and wins."""
-    return sorted(needs, key=lambda need: (need.name, need.permit_request.permits))
+    """Sort needs by place. If a name occurs twice, the exclusive need comes first and wins."""
+    return sorted(needs, key=lambda need: (need.place, need.permit_request.permits))
 
 
 def is_skipped(item: pytest.Item) -> bool:
@@ -85,8 +121,17 @@ def is_skipped(item: pytest.Item) -> bool:
 
 def needs_of(item: pytest.Item) -> list[Need]:
     """Return the needs of a test's marks and of its ``one_of`` fixtures. Raises MARK_ERRORS."""
-    choices = [getattr(each.func, "fencedlock_need", None) for each in fixtures_of(item)]
-    return [*filter(None, choices), *_needs_of_marks(item.iter_markers("fencedlock"))]
+    return [*_needs_of_fixtures(item), *_needs_of_marks(item.iter_markers("fencedlock"))]
+
+
+def _needs_of_fixtures(item: pytest.Item) -> list[Need]:
+    by_name: dict[str, list[Need]] = defaultdict(list)
+    for fixture in fixtures_of(item):
+        if fixture.argname not in fixture.argnames:
+            by_name[fixture.argname].clear()  # it does not use the fixture that it overrides
+        if need_for := getattr(fixture.func, "fencedlock_need_for", None):
+            by_name[fixture.argname].append(need_for(fixture.scope))
+    return [need for needs in by_name.values() for need in needs]
 
 
 def _needs_of_marks(marks: Iterable[pytest.Mark]) -> list[Need]:
@@ -107,10 +152,10 @@ class Scopes:
         """Return the lasting needs of the test's class and module. Raises MARK_ERRORS."""
         return [need for scope in _marked_scopes(item) for need in self._needs_of(scope)]
 
-    def kept_between(self, item: pytest.Item, next_item: pytest.Item) -> set[str]:
-        """Return the names that stay held from one test to the next."""
+    def kept_between(self, item: pytest.Item, next_item: pytest.Item) -> set[str | Pool]:
+        """Return the names and pools that stay held from one test to the next."""
         common = set(_marked_scopes(item)).intersection(_marked_scopes(next_item))
-        return {need.name for scope in common for need in self._needs.get(scope, ())}
+        return {need.pool or need.name for scope in common for need in self._needs.get(scope, ())}
 
     def _needs_of(self, scope: pytest.Collector) -> list[Need]:
         if scope not in self._needs:
@@ -123,15 +168,18 @@ class Scopes:
         if not any(each.scope in lifetimes for item in items for each in fixtures_of(item)):
             return []  # the tests share no fixture, so other workers may run between them
         last = in_order(_needs_of_marks(_own_marks(scope)))[-1]
-        # Acquiring locks in the order of their names prevents deadlocks between workers. So if any
+        # Acquiring locks in the order of their places prevents deadlocks between workers. So if any
         # test needs a name that sorts before those of the scope, it is acquired at the beginning.
         needs = []
         for item in items:
             with suppress(*MARK_ERRORS):  # a wrong mark fails only its own test
-                needs += [need for need in needs_of(item) if need.name <= last.name]
-        strongest = {need.name: need for need in reversed(in_order(needs))}
-        # The timeout of a single test must not fail the others.
-        return [need._replace(timeout=last.timeout) for need in strongest.values()]
+                needs += [need for need in needs_of(item) if need.place <= last.place]
+        strongest = {need.place: need for need in reversed(in_order(needs))}
+        # The timeout of a single test must not fail the others. That of a pool is for all tests.
+        return [
+            need if need.pool and last.timeout is None else need._replace(timeout=last.timeout)
+            for need in strongest.values()
+        ]
 
 
 def _own_marks(scope: pytest.Collector) -> list[pytest.Mark]:

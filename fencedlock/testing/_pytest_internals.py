@@ -13,11 +13,17 @@ import pytest
 
 
 def fixtures_of(item: pytest.Item) -> list[pytest.FixtureDef[object]]:
-    """Return the definitions of all fixtures that a test uses."""
+    """Return the definitions of all fixtures that a test uses. An override follows its original."""
     if not (isinstance(item, pytest.Function) or hasattr(item, "_fixtureinfo")):
         return []  # an item of another plugin, such as a linter
     by_name = _private(item, "_fixtureinfo").name2fixturedefs
     return [fixture for definitions in by_name.values() for fixture in definitions]
+
+
+def requesting_test(request: pytest.FixtureRequest) -> pytest.Item:
+    """Return the test for which a fixture of any scope is being set up."""
+    item: pytest.Item = _private(request, "_pyfuncitem")
+    return item
 
 
 def definition_of(request: pytest.FixtureRequest, name: str) -> pytest.FixtureDef[object] | None:
@@ -28,7 +34,7 @@ def definition_of(request: pytest.FixtureRequest, name: str) -> pytest.FixtureDe
 
 def parameters_of_test(request: pytest.FixtureRequest) -> Collection[str]:
     """Return the names by which the requesting test is parametrized."""
-    callspec = getattr(_private(request, "_pyfuncitem"), "callspec", None)
+    callspec = getattr(requesting_test(request), "callspec", None)
     return () if callspec is None else list(callspec.params)
 
 

@@ -21,7 +21,6 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from datetime import timedelta
 from functools import cache, cached_property, partial  # noqa: TID251 - for the main thread only
 from typing import Any, ClassVar, NamedTuple
-from urllib.parse import quote
 
 import pytest
 
@@ -30,9 +29,8 @@ from fencedlock._api.base_client import state_of
 from fencedlock._api.candidacy import leader_in
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import connect
-from fencedlock._api.handle import ObjectOwned, handle_of
+from fencedlock._api.handle import handle_of
 from fencedlock._api.locks import ObjectOwnedLock
-from fencedlock._api.permits import PERMIT
 from fencedlock._api.semaphore import Permit
 from fencedlock._api.spec import LockSpec
 from fencedlock._core.capabilities import Capabilities, Feature
@@ -41,37 +39,40 @@ from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.threads import call_interruptibly
 from fencedlock._runtime.takeover import take_over
-from fencedlock.errors import ConfigurationError, FencedLockError
+from fencedlock.errors import (
+    AcquireTimeoutError,
+    ConfigurationError,
+    FencedLockError,
+    LockLostError,
+    WouldDeadlockError,
+)
+from fencedlock.testing._loans import Loan, borrow
+from fencedlock.testing._locks import HOLD, Exclusive, add_note, release
 from fencedlock.testing._needs import (
     ALONE,
     MARK_ERRORS,
     SHARED,
     Need,
+    Pool,
     Scopes,
     in_order,
     is_skipped,
     needs_of,
 )
 from fencedlock.testing._option import naming_the_option
-from fencedlock.testing._pytest_internals import definition_of, parameters_of_test, tear_down
+from fencedlock.testing._pytest_internals import (
+    definition_of,
+    parameters_of_test,
+    requesting_test,
+    tear_down,
+)
+from fencedlock.testing._waiting import Wait
 
 POLL_SECONDS = 0.05
 """The interval at which the maker of a fixture checks whether the other workers are done."""
 
 OUTAGE_SECONDS = 10.0
 MAX_VALUE_CHARACTERS = 100_000
-
-_HOLD = PERMIT._replace(mode="pytest")
-"""A mode of its own keeps ``lose`` and ``assert_held`` in the tests from seeing the holds."""
-
-_EXCLUSIVE_HOLD = _HOLD._replace(permit_request=None)
-
-
-class _Exclusive(ObjectOwnedLock):
-    """Takes the place of a write lock if the backend has no shared locks."""
-
-    def __init__(self, spec: LockSpec) -> None:
-        self._handle = ObjectOwned(self, spec)
 
 
 class _Borrowed(NamedTuple):
@@ -110,7 +111,9 @@ class Run:
         self._specs: dict[str, LockSpec] = {}
         self._item: pytest.Item | None = None
         self._failure = ""
-        self._choosers: dict[str, str | None] = {}
+        self._loans: dict[Pool, Loan] = {}
+        self._given_up: dict[Pool, object] = {}
+        """For each pool, the node in which a wait has failed. Its other tests do not wait again."""
         self._presence: ObjectOwnedLock | None = None
         self._borrowed: dict[str, _Borrowed] = {}
         """The shared fixtures that other workers have made, by the name of their lock."""
@@ -139,24 +142,24 @@ class Run:
         note: str = "",
     ) -> ObjectOwnedLock:
         hold = self._new_lock(name, permit_request)
-        if state_of(self._client).outage.since:
-            self._client.ping()  # so that not every test waits out the same outage
         if note:
-            handle_of(hold).label(quote(note, safe="/:[]=,@"))
+            add_note(hold, note)
         seconds = lock_timeout(timeout)
-        if not hold.acquire(timeout=seconds):
-            raise handle_of(hold).timeout_error(seconds)
+        with Wait(self._client, [name]):
+            if not hold.acquire(timeout=seconds):
+                raise handle_of(hold).timeout_error(seconds)
         return hold
 
     def _new_lock(self, name: str, permit_request: PermitRequest) -> ObjectOwnedLock:
         if permit_request != ALONE:
             self._capabilities.require(Feature.SHARED_LOCKS, "shared=, permits= and one_of()", name)
-        can_share = Feature.SHARED_LOCKS in self._capabilities
+        if state_of(self._client).outage.since:
+            self._client.ping()  # so that not every test waits out the same outage
+        if Feature.SHARED_LOCKS not in self._capabilities:
+            return Exclusive(name, self._client)
         if name not in self._specs:
-            kind = _HOLD if can_share else _EXCLUSIVE_HOLD
-            self._specs[name] = LockSpec(name, kind, self._client)
-        spec = self._specs[name]
-        return Permit(spec, permit_request, None) if can_share else _Exclusive(spec)
+            self._specs[name] = LockSpec(name, HOLD, self._client)
+        return Permit(self._specs[name], permit_request, None)
 
     def _enter_group(self, group: str, timeout: float | None = None) -> ObjectOwnedLock:
         """Become a member of a group of workers, until the returned lock is released.
@@ -204,33 +207,60 @@ class Run:
         self._scopes = self._scopes or Scopes(item.session.items)
         try:
             for need in in_order([*self._scopes.needs_around(item), *needs_of(item)]):
-                self.take(need, item.nodeid)
+                self._take(need, item)
+            for loan in self._loans.values():
+                loan.confirm()  # a test can use a value without naming its fixture
         except MARK_ERRORS as error:
             self._failure = f"this test did not get its resources: {error}"
 
-    def take(self, need: Need, test: str) -> ObjectOwnedLock:
-        """Hold a lock until the end of the test."""
-        if need.name not in self.held:
-            self.held[need.name] = self._hold(*need, note=test[:200])
-        return self.held[need.name]
+    def _take(self, need: Need, item: pytest.Item) -> None:
+        if need.pool is not None:
+            self._loan_of(need, item)
+        elif need.name not in self.held:
+            note = item.nodeid[:200]
+            self.held[need.name] = self._hold(need.name, need.permit_request, need.timeout, note)
 
-    def choose(self, need: Need, request: pytest.FixtureRequest) -> int:
-        """Return the index of the ``one_of`` choice that this test gets."""
-        first = self._choosers.setdefault(need.name, request.fixturename)
-        if first != request.fixturename:
-            raise ConfigurationError(
-                f"this test uses two one_of() fixtures, {first!r} and {request.fixturename!r}, "
-                f"for the same pool, {need.name}. Give each one_of() its own name and "
-                "choices"
-            )
-        permit = self.take(need, request.node.nodeid)
+    def choose(self, need: Need, request: pytest.FixtureRequest) -> str:
+        """Return the name of the lock whose value this ``one_of`` fixture gets."""
+        return self._loan_of(need, requesting_test(request)).use(request)
+
+    def _loan_of(self, need: Need, item: pytest.Item) -> Loan:
+        pool = need.pool
+        assert pool is not None
+        if pool not in self._loans:
+            node = pool.node_around(item)
+            if node is not item and self._given_up.get(pool) is node:
+                need = need._replace(timeout=0)
+            try:
+                self._loans[pool] = self._borrow(need, pool, item)
+            except (AcquireTimeoutError, WouldDeadlockError):
+                self._given_up[pool] = node
+                raise
+        return self._loans[pool]
+
+    def _borrow(self, need: Need, pool: Pool, item: pytest.Item) -> Loan:
+        permit = self._new_lock(need.name, need.permit_request)
         assert isinstance(permit, Permit)
-        return permit.slot
+        try:
+            return borrow(self._client, pool, permit, need.timeout, item)
+        except WouldDeadlockError:
+            if self._presence is None or not self._presence.owned():
+                raise
+        # The maker of a shared fixture may keep its value until this worker has left the run.
+        release(self._presence)
+        try:
+            return borrow(self._client, pool, permit, need.timeout, item)
+        finally:
+            self.join()
 
     def set_up(self, item: pytest.Item) -> None:
         """Fail the test if it lacks a resource. Discard shared fixtures whose makers have died."""
         if self._item is None or (self._failure and getattr(item, "execution_count", 1) > 1):
             self.before(item)  # a plugin is running the test again
+        try:
+            self.ensure_held()  # the loss may date from an earlier test or attempt
+        except LockLostError as error:
+            self._failure = str(error)
         if self._failure:
             pytest.fail(self._failure, pytrace=False)
         for name, (token, request) in self._borrowed.copy().items():
@@ -240,8 +270,12 @@ class Run:
 
     def ensure_held(self) -> None:
         """Raise LockLostError if the test has lost a resource."""
-        for held in self.held.values() if os.getpid() == self._pid else ():
+        if os.getpid() != self._pid or self._failure:
+            return
+        for held in self.held.values():
             held.ensure_held()
+        for loan in self._loans.values():
+            loan.ensure_held()
 
     def after(self, next_item: pytest.Item | None) -> None:
         """Release what the next test does not inherit, and stop if another worker has stopped."""
@@ -253,12 +287,14 @@ class Run:
         if self._has_other_worker_stopped():
             item.session.shouldstop = item.session.shouldstop or "another worker has stopped"
 
-    def _release_all_but(self, kept: set[str]) -> None:
+    def _release_all_but(self, kept: set[str | Pool]) -> None:
         self._item = None
-        self._choosers = {}
         for name in reversed([*self.held]):
             if name not in kept:
-                _release(self.held.pop(name))
+                release(self.held.pop(name))
+        for pool, loan in self._loans.copy().items():
+            if pool not in kept and not loan.is_used():
+                self._loans.pop(pool).release()
 
     # --- a run that ends early
     #
@@ -297,7 +333,7 @@ class Run:
         file = os.path.relpath(inspect.getfile(function), self._config.rootpath)
         name = f"{self._prefix}/{file}::{request.fixturename}"
         with ExitStack() as turn:
-            turn.callback(_release, self._hold(f"{name} (turn)", ALONE))
+            turn.callback(release, self._hold(f"{name} (turn)", ALONE))
             maker = leader_in(self._living(name))
             if maker is None:
                 note = self._make(name, request, function, pickles)
@@ -306,7 +342,7 @@ class Run:
                 use = self._enter_group(f"{name} {int(maker.token)}")
                 self._borrowed[name] = _Borrowed(int(maker.token), request)
                 request.addfinalizer(partial(self._borrowed.pop, name, None))
-                request.addfinalizer(partial(_release, use))
+                request.addfinalizer(partial(release, use))
         outcome, _, text = note.partition(" ")
         if outcome == "skipped":
             pytest.skip(text)
@@ -358,18 +394,23 @@ class Run:
         if self._presence is not None and self._presence.owned():
             if ends_early:
                 self._stop_other_workers()
-            _release(self._presence)
+            release(self._presence)
         users = f"{made.name} {int(made.token)}"
         with ExitStack() as turn:
             while True:
-                if not self._has_living_members(self._prefix):
-                    turn.callback(_release, self._hold(f"{made.name} (turn)", ALONE))
-                    if not self._has_living_members(users):
-                        break
-                    turn.close()
-                time.sleep(POLL_SECONDS)
-            _release(made)
+                self._wait_for_group(self._prefix)
+                turn.callback(release, self._hold(f"{made.name} (turn)", ALONE))
+                if not self._has_living_members(users):
+                    break
+                turn.close()
+                self._wait_for_group(users)
+            release(made)
             teardown.close()
+
+    def _wait_for_group(self, group: str) -> None:
+        with Wait(self._client, [group]):
+            while self._has_living_members(group):
+                time.sleep(POLL_SECONDS)
 
 
 def _refuse_parameters(request: pytest.FixtureRequest, names: list[str]) -> None:
@@ -384,11 +425,6 @@ def _refuse_parameters(request: pytest.FixtureRequest, names: list[str]) -> None
             )
         if fixture is not None:
             names += set(fixture.argnames) - set(names)
-
-
-def _release(hold: ObjectOwnedLock) -> None:
-    with suppress(FencedLockError):  # a loss is logged
-        hold.release()
 
 
 def _written(value: object, pickles: bool) -> str:

@@ -26,7 +26,7 @@ def test_all_tests_of_the_page_on_testing_pass(tmp_path: Path, short_folder: Pat
     command = [sys.executable, *arguments, f"--fencedlock-url={url}"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "8 passed" in done.stdout
+    assert "10 passed" in done.stdout
 
 
 @pytest.mark.slow

@@ -58,7 +58,11 @@ SKIPPED: dict[str, tuple[str, ...]] = {
         "tests/docs/test_examples.py",
     ),
     RUN: ("tests/cli/test_demo.py", "*::test_the_commands?demo]", "*::test_the_commands?run *"),
-    PROC: ("tests/contract/test_takeover.py", "*::test_a_killed_process_keeps_nothing*-holder]"),
+    PROC: (
+        "tests/contract/test_takeover.py",
+        "tests/testing/test_one_of.py::*killed*",
+        "*::test_a_killed_process_keeps_nothing*-holder]",
+    ),
 }
 """For each reason, shell patterns for test ids. A file that matches is not even imported."""
 

@@ -15,6 +15,11 @@ from fencedlock.testing import shared_fixture
 server = shared_fixture(lambda: 1, name="server")
 def test_it(server): pass
 """
+CHOOSING = """
+from fencedlock.testing import one_of
+database = one_of("db", [1, 2], scope="session")
+def test_it(database): pass
+"""
 WITH_CLIENT = """
 import fencedlock
 def test_it(fencedlock_client):
@@ -32,7 +37,13 @@ def output_of(code: str) -> str:
 
 if __name__ == "__main__":
     advice = "upgrade to pytest 8"
-    cases = {UNUSED: "1 passed", WITH_CLIENT: "1 passed", MARKED: advice, SHARING: advice}
+    cases = {
+        UNUSED: "1 passed",
+        WITH_CLIENT: "1 passed",
+        MARKED: advice,
+        SHARING: advice,
+        CHOOSING: advice,
+    }
     for code, expected in cases.items():
         output = output_of(code)
         assert expected in output, output

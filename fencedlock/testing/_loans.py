@@ -1,0 +1,143 @@
+"""Lends one value of a ``one_of()`` pool to this worker. Decision 43 has the reasons.
+
+Each value has a lock, which keeps everybody else from using the value. Workers with the same list
+of values first queue for a semaphore, so that they get their values in order and need not poll.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from contextlib import ExitStack, nullcontext, suppress
+from datetime import timedelta
+from functools import partial
+
+import pytest
+
+from fencedlock._api.arguments import lock_timeout
+from fencedlock._api.client import Client
+from fencedlock._api.handle import handle_of
+from fencedlock._api.locks import ObjectOwnedLock
+from fencedlock._api.semaphore import Permit
+from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.cancellation import Cancellation
+from fencedlock.errors import (
+    AcquireCancelledError,
+    BackendUnavailableError,
+    ConfigurationError,
+    LockLostError,
+    WouldDeadlockError,
+)
+from fencedlock.testing._locks import Exclusive, add_note, release
+from fencedlock.testing._needs import Pool
+from fencedlock.testing._waiting import Wait
+
+POLL_SECONDS = 0.05
+"""The interval at which a worker looks for a value that a worker with another list has released."""
+
+
+class Loan:
+    """The value that this worker has from one pool."""
+
+    def __init__(self, pool: Pool, permit: Permit, lock: ObjectOwnedLock) -> None:
+        self._pool = pool
+        self._permit = permit
+        self._lock = lock
+        self._fixtures: list[str | None] = []
+        """The fixtures that have the value. pytest makes one for each module that imports it."""
+
+    def use(self, request: pytest.FixtureRequest) -> str:
+        """Keep the value until this fixture is torn down. Return the name of the value's lock."""
+        if self._fixtures and request.fixturename not in self._fixtures:
+            raise ConfigurationError(
+                f"two one_of() fixtures, {self._fixtures[0]!r} and {request.fixturename!r}, are in "
+                f"use for the same pool, {self._pool.name}. Give each one_of() its own name and "
+                "choices"
+            )
+        self._fixtures.append(request.fixturename)
+        request.addfinalizer(self._fixtures.pop)
+        return self._lock.name
+
+    def is_used(self) -> bool:
+        """Return True if a fixture has the value."""
+        return bool(self._fixtures)
+
+    def confirm(self) -> None:
+        """Like :meth:`ensure_held`, but ask the server, which may have been flushed."""
+        with suppress(LockLostError, BackendUnavailableError):  # a lease outlasts a short outage
+            self._lock.renew()
+        self.ensure_held()
+
+    def ensure_held(self) -> None:
+        """Raise LockLostError if another worker may have the value."""
+        try:
+            self._lock.ensure_held()
+        except LockLostError as error:
+            raise LockLostError(
+                f"this worker has lost its value of one_of({self._pool.name!r}), so another worker "
+                f"may be using the value: run the tests again ({error})",
+                lock=self._lock.name,
+            ) from None
+
+    def release(self) -> None:
+        """Give the value back."""
+        release(self._lock)
+        release(self._permit)
+
+
+def borrow(
+    client: Client, pool: Pool, permit: Permit, timeout: float | timedelta | None, item: pytest.Item
+) -> Loan:
+    """Wait for a free value. Raises AcquireTimeoutError or WouldDeadlockError."""
+    seconds = lock_timeout(timeout)
+    deadline = Deadline(math.inf if seconds == -1 else seconds)
+    deadlock = Cancellation()
+    announce = None if pool.scope == "function" else partial(_announce, pool, item)
+    add_note(permit, item.nodeid[:200])
+    with suppress(AcquireCancelledError), ExitStack() as undo:
+        with Wait(client, [permit.name], deadlock, announce):
+            if not permit.acquire(timeout=seconds, cancel=deadlock):
+                raise handle_of(permit).timeout_error(seconds, _shortage(pool))
+        undo.callback(release, permit)
+        names = pool.locks[permit.slot :] + pool.locks[: permit.slot]
+        with Wait(client, names, deadlock, announce):
+            while (lock := _take_first_free(client, names, item, deadlock)) is None:
+                if not deadline.left():
+                    busy = Exclusive(names[0], client)
+                    raise handle_of(busy).timeout_error(seconds, _shortage(pool))
+                time.sleep(POLL_SECONDS)
+        undo.pop_all()
+        return Loan(pool, permit, lock)
+    raise WouldDeadlockError(
+        f"{_shortage(pool)}, and waiting would deadlock, because the workers that have them are "
+        "waiting for this worker: list more values, or run fewer workers",
+        lock=permit.name,
+    )
+
+
+def _take_first_free(
+    client: Client, names: tuple[str, ...], item: pytest.Item, cancel: Cancellation
+) -> ObjectOwnedLock | None:
+    for name in names:
+        lock = Exclusive(name, client)
+        add_note(lock, item.nodeid[:200])
+        if lock.acquire(blocking=False, cancel=cancel):
+            return lock
+    return None
+
+
+def _shortage(pool: Pool) -> str:
+    return f"all values of one_of({pool.name!r}) are in use"
+
+
+def _announce(pool: Pool, item: pytest.Item) -> None:
+    """Explain a long wait. It goes to stderr, because xdist discards the stdout of its workers."""
+    capture = item.config.pluginmanager.get_plugin("capturemanager")
+    with capture.global_and_fixture_disabled() if capture else nullcontext():
+        sys.stderr.write(
+            f"\nfencedlock: {item.nodeid} is waiting for a value of one_of({pool.name!r}). Each "
+            f"worker keeps its value for a whole {pool.scope}, and the list has "
+            f"{len(pool.locks)}. To avoid the wait, list more values\n"
+        )
+        sys.stderr.flush()

@@ -1,0 +1,36 @@
+"""The kinds of lock that the pytest plugin holds."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from urllib.parse import quote
+
+from fencedlock._api.client import Client
+from fencedlock._api.handle import ObjectOwned, handle_of
+from fencedlock._api.locks import ObjectOwnedLock
+from fencedlock._api.permits import PERMIT
+from fencedlock._api.spec import LockSpec
+from fencedlock.errors import FencedLockError
+
+HOLD = PERMIT._replace(mode="pytest")
+"""A mode of its own keeps ``lose`` and ``assert_held`` in the tests from seeing the holds."""
+
+_EXCLUSIVE_HOLD = HOLD._replace(permit_request=None)
+
+
+class Exclusive(ObjectOwnedLock):
+    """A lock with one holder, which also works if the backend has no shared locks."""
+
+    def __init__(self, name: str, client: Client) -> None:
+        self._handle = ObjectOwned(self, LockSpec(name, _EXCLUSIVE_HOLD, client))
+
+
+def add_note(lock: ObjectOwnedLock, note: str) -> None:
+    """Show a text to other processes once the lock is held."""
+    handle_of(lock).label(quote(note, safe="/:[]=,@"))
+
+
+def release(lock: ObjectOwnedLock) -> None:
+    """Release a lock, even if it is lost."""
+    with suppress(FencedLockError):  # a loss is logged
+        lock.release()
