@@ -14,9 +14,12 @@ import pytest
 
 import fencedlock
 from tests.docs.pages import DOCS, blocks_of
+from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewServer
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free, reaches
+
+pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
 
 SOON_SECONDS = 4
 """Less than the recipe's timeout and the default socket_timeout, with room for a busy machine."""
@@ -79,6 +82,8 @@ class Outage:
         self.began_at = 0.0
 
     def begin(self) -> None:
+        if isinstance(self._server, EtcdServer) and not self.is_silent:
+            self._server.ctl("defrag")  # saves the last writes, which a killed etcd 3.5.1 can lose
         (self._server.freeze if self.is_silent else self._server.kill)()
         self.began_at = time.monotonic()
 
