@@ -301,8 +301,13 @@ def test_a_name_is_whatever_redis_py_takes(raw: Any, key: object) -> None:
 
 
 def test_a_client_of_valkey_py(server: RedisServer, name: str) -> None:
+    class ValkeyLock(redis_py.Lock):
+        # redis-py keeps the first client's scripts in the class, and those of one package do not
+        # catch the other package's NoScriptError.
+        lua_release = lua_extend = lua_reacquire = None
+
     raw = valkey.Valkey(port=server.port)
-    lock = redis_py.Lock(raw, name)
+    lock = ValkeyLock(raw, name)
     with raw, lock:
         assert lock.fencing_token.lock == name
 
