@@ -10,6 +10,7 @@ from typing import Any
 
 import redis.exceptions
 
+from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.connections import ConnectionCallbacks
 from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.subscriber import _Stream
@@ -193,6 +194,7 @@ class Connector:
         self.process = process
         self.server = server
         self.link = link
+        self.progress = Progress()
 
     def watch(self, _on_switch: Callable[[], object]) -> None:
         """Do nothing, because no sentinel tells of another master."""
