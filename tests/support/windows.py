@@ -43,7 +43,11 @@ SKIPPED: dict[str, tuple[str, ...]] = {
         "*::test_no_interrupt_of_the_reset_after_a_fork_*",
         "*::test_memory_warns_once_in_a_child_process?fork*",
     ),
-    SIGNALS: ("tests/faults/test_runs.py", "tests/faults/test_plants.py"),
+    SIGNALS: (
+        "tests/faults/test_runs.py",
+        "tests/faults/test_plants.py",
+        "tests/runtime/test_stress.py",
+    ),
     UNIX_SOCKETS: ("*[[]*unix*]", "*::test_a_missing_socket"),
     LUA: (
         "tests/simulation/test_redis_store.py",
