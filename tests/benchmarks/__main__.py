@@ -10,6 +10,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -129,6 +130,14 @@ def on_redis_uncontended(server: RedisServer, report: Report, rounds: int, secon
     report.add(uncontended.table("nested", "acquire and release while holding", times, [PLAIN]))
     times = uncontended.measure(server, uncontended.held, [FAIR, PLAIN, PEER, REDIS_PY], rounds)
     report.add(uncontended.table("held", "one try at a held lock", times, [REDIS_PY]))
+
+
+def on_redis_names(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
+    times = uncontended.measure_new_names(server, rounds, time.perf_counter)
+    report.add(uncontended.table("names", "a new lock object and name", times, [REDIS_PY]))
+    times = uncontended.measure_new_names(server, rounds, time.process_time)
+    title = "client's CPU time for a new lock object and name"
+    report.add(uncontended.table("names-cpu", title, times, [REDIS_PY]))
 
 
 def on_redis_handoff(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
@@ -319,6 +328,7 @@ def peers() -> list[str]:
 PARTS: dict[str, Callable[[Path, Report, int, float], None]] = {
     "overview": on_all_servers,
     "uncontended": with_redis(on_redis_uncontended),
+    "names": with_redis(on_redis_names),
     "handoff": with_redis(on_redis_handoff),
     "threads": with_redis(on_redis_threads),
     "holds": with_redis(on_redis_holds),
