@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._core import waiting
+from fencedlock._core import retries
 from fencedlock._core.wording import for_several_processes, who
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import IS_FREE_THREADED
-from fencedlock._runtime import acquiring, blocking
+from fencedlock._runtime import acquiring, thread_driver
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import Connect, NewContender, NewServer, ServerOf
@@ -76,7 +76,7 @@ def test_a_long_wait_names_the_holder(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(waiting, "SLOW_SECONDS", 0.05)
+    monkeypatch.setattr(retries, "SLOW_SECONDS", 0.05)
     other = connect(server.url)
 
     def visit() -> None:
@@ -114,8 +114,8 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
         tell(*arguments)
         told.release()
 
-    monkeypatch.setattr(blocking, "log_holder", tell_and_count)
-    monkeypatch.setattr(waiting, "SLOW_SECONDS", 0.05)
+    monkeypatch.setattr(thread_driver, "log_holder", tell_and_count)
+    monkeypatch.setattr(retries, "SLOW_SECONDS", 0.05)
     other = connect(server.url)
 
     def visit() -> None:

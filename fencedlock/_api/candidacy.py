@@ -22,19 +22,18 @@ from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._api.spec import LockSpec
 from fencedlock._core.checks import MAX_TTL_SECONDS, checked_seconds
-from fencedlock._core.claims import KEPT, LOST, Hold
+from fencedlock._core.claims import KEPT, LOST, Hold, Owner
 from fencedlock._core.failures import has_reason, is_kind_conflict
 from fencedlock._core.info import Detail, LockInfo
-from fencedlock._core.owners import Owner
-from fencedlock._core.waiting import pause_seconds
+from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.acquiring import raise_if_client_closed
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.loss import lost_error
-from fencedlock._runtime.notice import NoticeTimer
 from fencedlock._runtime.owners import CandidateOwner, current_owner
+from fencedlock._runtime.step_down import StepDownTimer
 from fencedlock._token import FencingToken
 from fencedlock.errors import (
     BackendError,
@@ -103,7 +102,7 @@ class TermHandle(ObjectOwned):
     """
 
     _owner_class = CandidateOwner
-    _timer: NoticeTimer | None = None
+    _timer: StepDownTimer | None = None
     is_run: bool = False
     """True if the term belongs to a call of ``run``, which releases it after its function."""
     entered_by: Owner | None = None
@@ -125,7 +124,7 @@ class TermHandle(ObjectOwned):
 
     def start_timer(self) -> None:
         """Begin to watch for the moment at which the leader must be asked to stop."""
-        self._timer = NoticeTimer(self.settings.state, self.own_hold())
+        self._timer = StepDownTimer(self.settings.state, self.own_hold())
         self._timer.start()
 
     def stop_timer(self) -> None:
@@ -204,7 +203,7 @@ class BaseTerm(BaseLock):
         """
         super().ensure_held()
         hold = self._handle.usable_hold()
-        if hold.has_notice:
+        if hold.must_step_down:
             raise lost_error(hold)
 
     def __reduce__(self) -> NoReturn:

@@ -28,9 +28,8 @@ from fencedlock._api.route import Route
 from fencedlock._api.spec import Binding, LockSpec
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, checked_ttl
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
-from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._core.wording import blocked_by, counted, who
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -38,7 +37,6 @@ from fencedlock._platform.interrupts import Event, raise_if_handlers
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.acquiring import no_such_hold
-from fencedlock._runtime.blocking import acquire, release
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
@@ -48,6 +46,7 @@ from fencedlock._runtime.holding import acquire_nested, depth_changed, released_
 from fencedlock._runtime.loss import raise_if_lost, report_lost
 from fencedlock._runtime.owners import Dropped, HandleOwner, current_owner
 from fencedlock._runtime.scheduler import Collected
+from fencedlock._runtime.thread_driver import acquire, release
 from fencedlock._token import FencingToken
 from fencedlock.errors import (
     AcquireTimeoutError,
@@ -372,7 +371,7 @@ class Handle:
             indexes = [i for i, each in enumerate(statements) if each.hold is current][:1]
         return statements.pop(indexes[-1]).hold if indexes else None
 
-    def take_over(self, _entered: Hold | None, /) -> None:
+    def ended_by_caller(self, _entered: Hold | None, /) -> None:
         """Record that the caller ends the statement that has entered this hold."""
 
     def was_replaced(self, _entered: Hold, /) -> bool:
@@ -731,7 +730,7 @@ class ObjectOwned(Handle):
         self.settings.forget_superseded(hold)
         return hold
 
-    def take_over(self, entered: Hold | None, /) -> None:
+    def ended_by_caller(self, entered: Hold | None, /) -> None:
         """Record that the caller ends the statement that has entered this hold.
 
         A framework may end a statement in another thread, even in a thread that has lost an earlier
@@ -742,7 +741,7 @@ class ObjectOwned(Handle):
 
     def leave_task(self) -> Hold | None:
         entered = super().leave_task()
-        self.take_over(entered)
+        self.ended_by_caller(entered)
         return entered
 
     def was_replaced(self, entered: Hold, /) -> bool:

@@ -14,9 +14,8 @@ from typing import Generic, TypeVar
 
 from fencedlock._api.handle import handle_of
 from fencedlock._api.permits import BasePermit
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.leases import LeaseState
-from fencedlock._core.owners import Owner
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.owners import current_owner
 

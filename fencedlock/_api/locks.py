@@ -288,7 +288,7 @@ class ObjectOwnedLock(BlockingLock):
     def _leave(
         self, watches: list[Dropped], _kind: object, error: BaseException | None, _trace: object
     ) -> None:
-        self._handle.take_over(watches[0].hold if watches else None)
+        self._handle.ended_by_caller(watches[0].hold if watches else None)
         leave(self, watches, _kind, error, _trace)
 
     def _at_fork_reinit(self) -> None:

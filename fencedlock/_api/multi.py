@@ -125,7 +125,7 @@ class _Level(NamedTuple):
 
     def leave(self, error: BaseException | None) -> None:
         """Release the level, as the end of a ``with`` statement does."""
-        handle_of(self.lock).take_over(self.watch.hold)
+        handle_of(self.lock).ended_by_caller(self.watch.hold)
         leave(self.lock, [self.watch], None, error, None)
 
 

@@ -15,8 +15,8 @@ from fencedlock._core.shared_locks import Limit, PermitRequest
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.enclosing import enclose, enclosing_holds
 from fencedlock._runtime.loss import raise_if_lost
-from fencedlock._runtime.nesting import enclose, enclosing_holds
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError

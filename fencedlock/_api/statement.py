@@ -296,7 +296,7 @@ class _Statement(WithStatement):
     def _leave(
         self, watches: list[Dropped], _kind: object, error: BaseException | None, _trace: object
     ) -> None:
-        handle_of(self._lock).take_over(watches[0].hold if watches else None)
+        handle_of(self._lock).ended_by_caller(watches[0].hold if watches else None)
         leave(self._lock, watches, _kind, error, _trace)
 
 

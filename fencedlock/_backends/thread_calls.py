@@ -20,7 +20,7 @@ from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.failures import is_final, record_attempt
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
-from fencedlock._core.waiting import MIN_REQUEST_SECONDS
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.threads import service_executor
 from fencedlock.errors import BackendUnavailableError

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast, runtim
 
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.leases import LEASE_TRANSITIONS, TRUSTED_FRACTION, LeaseEvent, LeaseState
-from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, ReleaseResponse, Waiting
 from fencedlock._core.shared_locks import WRITE, Allocation, PermitRequest
 from fencedlock._platform.clock import Deadline
@@ -44,7 +43,7 @@ LATE_RENEWAL_FACTOR = 4.0
 LAST_RENEWAL_FRACTION = 0.05
 """The fraction of a lease by which the last renewal precedes the limit that ``max_hold`` sets."""
 
-NOTICE_FRACTION = 1 / 3
+STEP_DOWN_FRACTION = 1 / 3
 """The fraction of its lease that remains when a leader that cannot renew it is asked to stop."""
 
 KEPT = "kept"
@@ -60,6 +59,49 @@ _RELEASED = LeaseState.RELEASED
 # The items of Hold.levels.
 _OUTERMOST = "outermost"
 _NESTED = "nested"
+
+
+class Owner:
+    """A thread, a task or a handle that claims and holds locks.
+
+    The object can outlive its thread or task, for example in the frames of a traceback, so use
+    :meth:`alive` to find out whether the owner still exists. The subclasses are in
+    ``_runtime/owners.py``.
+    """
+
+    __slots__ = ("holder", "id", "thread")
+
+    kind: str
+    """``thread``, ``task`` or ``handle``."""
+    is_candidate: bool = False
+    """True if the holds of this owner are the terms of an election."""
+
+    def __init__(self, owner_id: int, holder: str, thread: Owner | None) -> None:
+        self.id: int = owner_id
+        """A number that no other owner in this process has."""
+        self.holder: str = holder
+        """The host, process id, native thread id and task name, for people to read.
+
+        The text is ASCII, so its length is also its size in bytes.
+        """
+        self.thread: Owner | None = thread
+        """The thread in which the owner runs, which for a thread is the owner itself.
+
+        It is None for a handle, because any thread may use a handle.
+        """
+
+    @property
+    def noun(self) -> str:
+        """What messages call this kind of owner."""
+        return "lock object" if self.kind == "handle" else self.kind
+
+    def alive(self) -> bool:
+        """Return False once the owner has ended."""
+        raise NotImplementedError
+
+    def name(self) -> str:
+        """Return the words that identify the owner in an error message."""
+        raise NotImplementedError
 
 
 class BoundLock(Protocol):
@@ -505,7 +547,7 @@ class Hold:
     each other, so that mutex must be reentrant. The fields are changed as follows:
 
     - ``deadline``, ``lease_seconds``, ``lasts_until``, ``unconfirmed``, ``operation``,
-      ``reason``, ``reported_at_risk``, ``has_notice`` and the private fields: by any
+      ``reason``, ``reported_at_risk``, ``must_step_down`` and the private fields: by any
       thread, under ``STATE_MUTEX``.
     - ``removed_levels``, ``replaces``: by the owner, without a mutex.
     - ``levels``: by the owner, and by the heartbeat for a ``with`` statement that was cut short.
@@ -561,7 +603,7 @@ class Hold:
     # --- what the user has learned
     reported_at_risk: bool = False
     """True if ``on_at_risk`` was called, and neither ``on_safe`` nor ``on_lost`` has followed."""
-    has_notice: bool = False
+    must_step_down: bool = False
     """True once a leader was asked to stop before its lease ends. No callback follows that."""
     _lost_event: Event | None = None
     """Created on demand, because few users need it."""
@@ -950,20 +992,20 @@ class Hold:
         """Record that ``on_safe`` was called. The caller holds ``STATE_MUTEX``."""
         self.reported_at_risk = False
 
-    def notice_at(self) -> float:
+    def step_down_at(self) -> float:
         """Return the time at which a leader must stop unless its lease is renewed."""
         with STATE_MUTEX:
             # A longer lease that renew() has requested is not in the deadline until it is granted.
             lease_seconds = min(self.lease_seconds, self.claim.lease_seconds)
-            return self.deadline - NOTICE_FRACTION * lease_seconds
+            return self.deadline - STEP_DOWN_FRACTION * lease_seconds
 
-    def give_notice(self, reason: str) -> bool:
+    def ask_to_step_down(self, reason: str) -> bool:
         """Ask a leader to stop while its lease is still valid. Return False if that is too late."""
         with STATE_MUTEX:
-            if self.has_notice or not self.is_active():
+            if self.must_step_down or not self.is_active():
                 return False
             self.reason = reason  # first, as in happened()
-            self.has_notice = True
+            self.must_step_down = True
             self.reported_at_risk = False
             if self._lost_event is not None:
                 self._lost_event.set()

@@ -16,7 +16,7 @@ NOT_OURS_REASON = (
     "loss on the server (restart, failover, FLUSHALL, eviction), or a pause longer than the lease"
 )
 EXPIRED_REASON = "its lease expired before it could be renewed"
-NOTICE_REASON = "its lease could not be renewed and is about to expire"
+STEP_DOWN_REASON = "its lease could not be renewed and is about to expire"
 CLOSED_REASON = "its client was closed"
 HELD_TOO_LONG_REASON = "it was held for longer than max_hold, so its lease was not renewed"
 

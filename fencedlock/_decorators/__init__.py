@@ -33,8 +33,7 @@ from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.semaphore import Permit, Semaphore
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, in_seconds
-from fencedlock._core.claims import Hold
-from fencedlock._core.owners import Owner
+from fencedlock._core.claims import Hold, Owner
 from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.clock import now_seconds

@@ -2,7 +2,7 @@
 
 The loop is a coroutine, :meth:`Acquisition.run`. Whenever it has to send a request or to sleep, it
 calls a method of its *driver*, which is a subclass. The driver for tasks, in
-``asyncio/_operations.py``, suspends the task. The driver for threads, in ``blocking.py``, blocks
+``task_driver.py``, suspends the task. The driver for threads, in ``thread_driver.py``, blocks
 instead, so a thread runs the whole coroutine in one step and needs no event loop.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from fencedlock._core.claims import MAX_WAITER_TTL_SECONDS, Claim, Hold
+from fencedlock._core.claims import MAX_WAITER_TTL_SECONDS, Claim, Hold, Owner
 from fencedlock._core.failures import (
     add_context,
     began_at,
@@ -25,12 +25,11 @@ from fencedlock._core.failures import (
     was_sent,
 )
 from fencedlock._core.info import Detail, LockInfo
-from fencedlock._core.owners import Owner
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR, SLOW_SECONDS, Retries
 from fencedlock._core.shared_locks import READ, PermitRequest
-from fencedlock._core.waiting import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR, SLOW_SECONDS, Retries
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import nesting
+from fencedlock._runtime import enclosing
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.local_queues import LocalQueue, inherited_grant
@@ -388,7 +387,7 @@ class Acquisition(ABC):
                 lock=entry.name,
             )
         shared = claim.request_permits(request)
-        if request.permits == READ and (sponsor := nesting.find_sponsor(entry, claim)):
+        if request.permits == READ and (sponsor := enclosing.find_sponsor(entry, claim)):
             shared.sponsor_by(sponsor)
 
     def _begin_waiting(self, claim: Claim) -> None:
@@ -570,7 +569,7 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         previous.take_from_owner()  # or a thread that is removing it could remove the new hold
     # A permit can be handed on, so only its statement encloses.
     if claim.shared is not None and owner.thread is not None:
-        nesting.enclose(hold)
+        enclosing.enclose(hold)
 
     if claim.queue is not None:
         claim.queue.leave(claim, hold)

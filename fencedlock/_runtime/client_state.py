@@ -16,12 +16,11 @@ from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
 from fencedlock._core.backend import Backend, BackendFactory
-from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.claims import BoundLock, Claim, Hold, Owner
 from fencedlock._core.info import Detail, LockInfo
-from fencedlock._core.owners import Owner
 from fencedlock._core.responses import ClaimResponse
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR
 from fencedlock._core.shared_locks import Allocation, Limit
-from fencedlock._core.waiting import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import current_greenlet_id
 from fencedlock._platform.interrupts import make_mutex
@@ -59,7 +58,7 @@ SHARED_MODES = ("permit", "read", "write")
 
 
 class LoopSession(Protocol):
-    """What a client needs to know about an event loop that uses it. See ``asyncio/_session.py``."""
+    """What a client needs to know about an event loop that uses it. See ``loop_session.py``."""
 
     def is_here(self) -> bool:
         """Return True if the loop is running in the calling thread."""

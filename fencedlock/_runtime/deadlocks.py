@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.owners import Owner
+from fencedlock._core.claims import Claim, Hold, Owner
 from fencedlock._core.shared_locks import fits
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import LockEntry

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import weakref
 
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
-from fencedlock._core.owners import Owner
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._runtime.callbacks import CallbackSource
 from fencedlock._runtime.client_state import ClientState, LockEntry

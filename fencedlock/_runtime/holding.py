@@ -1,8 +1,8 @@
 """What an owner does with its hold: release it, nest it, and renew it.
 
 Threads and tasks share this code. A release has three steps: :func:`begin_release`, a request, and
-:func:`finish_release`. Only the request differs, and is sent by ``blocking.py`` or by
-``asyncio/_operations.py``. ``loss.py`` handles holds that end in other ways.
+:func:`finish_release`. Only the request differs, and is sent by ``thread_driver.py`` or by
+``task_driver.py``. ``loss.py`` handles holds that end in other ways.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._core.failures import add_context
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, Renewed
-from fencedlock._core.waiting import pause_seconds
+from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import (

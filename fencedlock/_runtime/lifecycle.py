@@ -188,7 +188,7 @@ def _take_away(state: ClientState, hold: Hold) -> bool:
         return False
     if is_being_released or closer is None or holder is closer or not holder.alive():
         if hold.owner.is_candidate and closer is not None and not is_being_released:
-            hold.give_notice(CLOSED_REASON)  # a signal handler may close while the leader waits
+            hold.ask_to_step_down(CLOSED_REASON)  # a handler may close while the leader waits
         forget(state, hold)
         if not is_being_released:
             _log_release(state, hold)

@@ -15,7 +15,7 @@ from fencedlock._core.leases import (
     EXPIRED_REASON,
     HELD_TOO_LONG_REASON,
     NOT_OURS_REASON,
-    NOTICE_REASON,
+    STEP_DOWN_REASON,
     LeaseEvent,
     LeaseState,
 )
@@ -160,7 +160,7 @@ def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
     with STATE_MUTEX:
         if not hold.happened(event, reason):
             return False
-        if on_lost is not None and not hold.has_notice:
+        if on_lost is not None and not hold.must_step_down:
             what = f"the lock was lost: {reason}"
             state.callback_threads.add("on_lost", hold.bound.name, what, partial(on_lost, reason))
     return True
@@ -195,16 +195,16 @@ def _end_on_server(state: ClientState, hold: Hold) -> None:
     state.scheduler.clean_up(what, action, state.expires_at(hold), hold.bound)
 
 
-def report_notice(state: ClientState, hold: Hold) -> None:
+def report_step_down(state: ClientState, hold: Hold) -> None:
     """Ask the leader of an election to stop, because its lease is about to end."""
     now = now_seconds()
     if now >= hold.deadline:  # the process stood still, and it is too late for a notice
         report_deadline_passed(state, hold, now)
         return
-    reason = HELD_TOO_LONG_REASON if now > hold.renew_until else NOTICE_REASON
+    reason = HELD_TOO_LONG_REASON if now > hold.renew_until else STEP_DOWN_REASON
     on_lost = _on_lost(state, hold)
     with STATE_MUTEX:
-        if not hold.give_notice(reason):
+        if not hold.ask_to_step_down(reason):
             return
         if on_lost is not None:
             state.callback_threads.add("on_lost", hold.bound.name, reason, partial(on_lost, reason))
@@ -222,7 +222,7 @@ def renewal_failed(state: ClientState, hold: Hold) -> None:
     on_at_risk = None if hold.reported_at_risk else _bound(state, hold, state.callbacks.on_at_risk)
     with STATE_MUTEX:
         hold.happened(LeaseEvent.RENEWAL_FAILED)
-        if on_at_risk is None or hold.has_notice or hold.reported_at_risk:
+        if on_at_risk is None or hold.must_step_down or hold.reported_at_risk:
             return
         if hold.state is LeaseState.UNKNOWN:
             state.callback_threads.add(

@@ -26,8 +26,7 @@ from functools import cache, partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.owners import Owner
+from fencedlock._core.claims import Claim, Hold, Owner
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.process import in_child
 
@@ -124,7 +123,7 @@ class ThreadOwner(Caller):
         super().__init__(f"{_host()}/{os.getpid()}/{self._native_id}", self)
         self._life = weakref.ref(life)
         self.in_progress: dict[str, HasClaim] = {}
-        """What the thread is acquiring or releasing, by lock name. ``blocking.py`` maintains it."""
+        """What the thread is acquiring or releasing, by lock name. See ``thread_driver.py``."""
 
     def alive(self) -> bool:
         return self._life() is not None

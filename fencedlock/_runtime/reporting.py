@@ -10,7 +10,7 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import is_final
 from fencedlock._core.info import LockInfo
 from fencedlock._core.responses import ClaimResponse, Waiting
-from fencedlock._core.waiting import SLOW_SECONDS
+from fencedlock._core.retries import SLOW_SECONDS
 from fencedlock._core.wording import blocked_by, counted, who
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError, FencedLockError

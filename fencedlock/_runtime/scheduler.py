@@ -20,8 +20,8 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker, interpreter_ends
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.cleanups import Cleanup, Cleanups
+from fencedlock._runtime.due_times import DueTimes
 from fencedlock._runtime.owners import Dropped
-from fencedlock._runtime.schedules import Schedules
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -70,7 +70,7 @@ class Scheduler:
     Much of this class runs during every acquisition, or in destructors, so most fields have no
     mutex:
 
-    - ``_schedules``: any thread, under the client's mutex, which must be reentrant. Only
+    - ``_due_times``: any thread, under the client's mutex, which must be reentrant. Only
       :meth:`begin` and :meth:`discard` first try a single dictionary operation without it.
     - ``_wake_at``: any thread lowers it, with or without the mutex, and then sends mail. Only the
       heartbeat raises it, under the mutex. A lost update is harmless, because the mail makes the
@@ -106,7 +106,7 @@ class Scheduler:
         self._mutex = mutex
         self._before_start: Callable[[], object] | None = before_start
         self._worker = Worker(partial(run, self), "fencedlock-heartbeat")
-        self._schedules: Schedules[Hold | Claim] = Schedules()
+        self._due_times: DueTimes[Hold | Claim] = DueTimes()
         self._unsynced: dict[Hold, float] = {}
         """The holds whose depth has changed, each with the time at which to send it."""
         self.cleanups: Cleanups = Cleanups()
@@ -135,7 +135,7 @@ class Scheduler:
 
     def begin(self, hold: Hold, interval_seconds: float, due: float) -> None:
         """Schedule the renewals of a new hold. Every acquisition calls this, so it must be fast."""
-        self._schedules.announce(hold, interval_seconds, due)
+        self._due_times.announce(hold, interval_seconds, due)
         check_at = self._connection_check_at
         must_wake = due < self._wake_at or check_at is None or not self._worker.running
         if must_wake and hold.deadline != math.inf:
@@ -153,26 +153,26 @@ class Scheduler:
         due = now_seconds() + interval_seconds
         with self._mutex:
             is_hold = isinstance(target, Hold)
-            if not (self._schedules.has(target) if is_hold else target.is_active()):
+            if not (self._due_times.has(target) if is_hold else target.is_active()):
                 self.discard(target)
                 return
-            self._schedules.plan(target, interval_seconds, due)
+            self._due_times.plan(target, interval_seconds, due)
             self._expect(due)
 
     def repeat(self, target: Hold | Claim, interval_seconds: float) -> None:
         """Like :meth:`add`, but do nothing if the target already repeats at this interval."""
-        if self._schedules.interval_of(target) != interval_seconds:
+        if self._due_times.interval_of(target) != interval_seconds:
             self.add(target, interval_seconds)
 
     def discard(self, target: Hold | Claim) -> None:
         """Stop the renewals or keepalives of the target."""
-        if not self._schedules.retract(target):
+        if not self._due_times.retract(target):
             with self._mutex:
-                self._schedules.drop(target)
+                self._due_times.drop(target)
 
     def holds(self) -> list[Hold]:
-        """Return all scheduled holds. See ``Schedules.targets`` for calls without the mutex."""
-        return [target for target in self._schedules.targets() if isinstance(target, Hold)]
+        """Return all scheduled holds. See ``DueTimes.targets`` for calls without the mutex."""
+        return [target for target in self._due_times.targets() if isinstance(target, Hold)]
 
     def sync_soon(self, hold: Hold) -> None:
         """Send the depth of the hold soon, unless it has returned to its old value by then."""
@@ -310,7 +310,7 @@ class Scheduler:
             self._wake_at = math.inf
             due = min(
                 at_the_latest,
-                self._schedules.next_due(),
+                self._due_times.next_due(),
                 self.cleanups.due,
                 min(list(self._unsynced.values()), default=math.inf),
                 self._liveness_check_at,
@@ -355,7 +355,7 @@ class Scheduler:
     def take_due(self, now: float) -> list[Hold | Claim]:
         """Return the holds to renew and the claims to keep alive now."""
         with self._mutex:
-            due = self._schedules.take_due(now)
+            due = self._due_times.take_due(now)
         for hold, sync_at in self._unsynced.copy().items():
             if sync_at <= now:
                 # The hold is removed before it is checked, because its depth may change just now.
@@ -387,9 +387,9 @@ class Scheduler:
     def next_due(self) -> float:
         """Return when the next renewal or keepalive is due, or infinity if none is scheduled."""
         with self._mutex:
-            return self._schedules.next_due()
+            return self._due_times.next_due()
 
     def next_holds(self) -> list[Hold]:
         """Return the hold that is due next for each interval, ignoring those that never expire."""
         with self._mutex:
-            return self._schedules.next_expiring_holds()
+            return self._due_times.next_expiring_holds()

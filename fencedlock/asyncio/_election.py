@@ -24,9 +24,9 @@ from fencedlock._api.election import BaseElection
 from fencedlock._api.handle import handle_of
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.task_driver import Release
 from fencedlock.asyncio._handles import for_tasks, in_thread
 from fencedlock.asyncio._locks import ObjectOwnedLock
-from fencedlock.asyncio._operations import Release
 from fencedlock.asyncio._statements import LostEvent
 from fencedlock.errors import BackendError, FencedLockError
 

@@ -17,11 +17,11 @@ from fencedlock._api.spec import LockKind, LockSpec, bind_in_thread
 from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.client_state import ClientState
-from fencedlock.asyncio._operations import (
+from fencedlock._runtime.loop_session import Session, call_soon, session_of
+from fencedlock._runtime.task_driver import (
     Release,
     release,
 )
-from fencedlock.asyncio._session import Session, call_soon, session_of
 from fencedlock.errors import ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")

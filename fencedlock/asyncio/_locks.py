@@ -13,13 +13,18 @@ from fencedlock._api.handle import CallerOwned, ObjectOwned
 from fencedlock._api.spec import LockKind
 from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.checks import in_seconds
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.info import LockInfo
-from fencedlock._core.owners import Owner
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.acquiring import no_such_hold
 from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.holding import acquire_nested, renew
+from fencedlock._runtime.task_driver import (
+    Release,
+    acquire,
+    detach,
+    released_nested,
+)
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import (
     AwaitableResult,
@@ -28,12 +33,6 @@ from fencedlock.asyncio._handles import (
     in_thread,
     must_be_awaited,
     raise_if_task_would_end,
-)
-from fencedlock.asyncio._operations import (
-    Release,
-    acquire,
-    detach,
-    released_nested,
 )
 from fencedlock.asyncio._statements import (
     Attaching,

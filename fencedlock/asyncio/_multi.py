@@ -21,10 +21,10 @@ from fencedlock._api.multi import BaseMultiLock
 from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
+from fencedlock._runtime.task_driver import Release
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import in_thread, must_be_awaited, raise_if_task_would_end
 from fencedlock.asyncio._locks import TaskLock
-from fencedlock.asyncio._operations import Release
 from fencedlock.asyncio._statements import leave, report_rollback
 from fencedlock.errors import FencedLockError, LockLostError
 

@@ -13,10 +13,10 @@ from fencedlock._api.rwlock import READER, WRITER, BaseRWLock, Sides
 from fencedlock._api.spec import LockOptions
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
+from fencedlock._runtime.task_driver import Release
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import for_tasks, must_be_awaited
 from fencedlock.asyncio._locks import CallerOwnedLock
-from fencedlock.asyncio._operations import Release
 
 
 class ReadLock(CallerOwnedLock):

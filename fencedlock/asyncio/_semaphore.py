@@ -13,14 +13,13 @@ from fencedlock._api.ledger import Statement
 from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, timeout_of
 from fencedlock._api.semaphore import BaseSemaphore
 from fencedlock._api.wrong_statement import refuses_with
-from fencedlock._core.claims import Hold
-from fencedlock._core.owners import Owner
-from fencedlock._runtime.nesting import enclose
+from fencedlock._core.claims import Hold, Owner
+from fencedlock._runtime.enclosing import enclose
 from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.task_driver import Release
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import AwaitableResult, for_tasks, in_thread, must_be_awaited
 from fencedlock.asyncio._locks import ObjectOwnedLock
-from fencedlock.asyncio._operations import Release
 from fencedlock.errors import FencedLockError
 
 

@@ -13,11 +13,11 @@ from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.holding import unless_checked
+from fencedlock._runtime.loop_session import call_soon, finish
 from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
+from fencedlock._runtime.task_driver import Release
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import in_thread
-from fencedlock.asyncio._operations import Release
-from fencedlock.asyncio._session import call_soon, finish
 from fencedlock.errors import LockLostError, NotOwnedError
 
 

@@ -8,7 +8,7 @@ from fencedlock._core.claims import CheckedTransaction
 from fencedlock._core.failures import add_context
 from fencedlock._core.shared_locks import READ
 from fencedlock._runtime.client_state import all_states, holds_named
-from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._runtime.enclosing import enclosing_holds
 from fencedlock._token import MAX_TOKEN, FencingToken, slot_name, split_slot
 from fencedlock.errors import ConfigurationError, StaleTokenError
 

@@ -13,7 +13,7 @@ from fencedlock._core.claims import KEPT
 from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import holds_named
-from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._runtime.enclosing import enclosing_holds
 from fencedlock._token import FencingToken, split_slot
 from fencedlock.errors import BackendError, ConfigurationError, StaleTokenError, WouldDeadlockError
 from fencedlock.fencing._checks import NO_TRANSACTION, READ_ONLY, accepted, count_refusal

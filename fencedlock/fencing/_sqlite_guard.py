@@ -24,7 +24,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.threads import START_SECONDS, Worker
 from fencedlock._runtime.client_state import holds_named
-from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._runtime.enclosing import enclosing_holds
 from fencedlock._token import FencingToken, split_slot
 from fencedlock.errors import ConfigurationError
 

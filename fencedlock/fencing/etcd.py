@@ -19,7 +19,7 @@ from fencedlock._core.backend import BackendSettings
 from fencedlock._core.checks import in_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import holds_named
-from fencedlock._runtime.nesting import enclosing_holds
+from fencedlock._runtime.enclosing import enclosing_holds
 from fencedlock._token import FencingToken, split_slot
 from fencedlock.errors import (
     BackendError,

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from fencedlock._core.owners import Owner
+from fencedlock._core.claims import Owner
 from fencedlock._platform.interrupts import is_owned, make_mutex, raise_if_handlers
 from fencedlock._platform.waits import acquire_within
 from fencedlock._runtime.owners import current_owner

@@ -20,7 +20,7 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
-from fencedlock._runtime import blocking, local_queues
+from fencedlock._runtime import local_queues, thread_driver
 from fencedlock._runtime.scheduler import CONNECTION_CHECK_SECONDS, Scheduler
 from tests.support.contenders import Contender, visit
 from tests.support.fixture_types import Connect, NewContender, NewRedis
@@ -50,7 +50,7 @@ def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def _no_timers(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Turns off the wake-ups that would hide a backlog which everybody has forgotten."""
-    monkeypatch.setattr(blocking, "FIRST_SLEEP_SECONDS", 600)
+    monkeypatch.setattr(thread_driver, "FIRST_SLEEP_SECONDS", 600)
     monkeypatch.setattr(local_queues, "CHECK_SECONDS", 600)
     monkeypatch.setattr(client._state, "takes_over", False)
 

@@ -29,7 +29,7 @@ from fencedlock import (
 from fencedlock._api.candidacy import TermHandle
 from fencedlock._api.handle import handle_of
 from fencedlock._cli.locks import _details
-from fencedlock._core.waiting import MAX_PAUSE_SECONDS, pause_seconds
+from fencedlock._core.retries import MAX_PAUSE_SECONDS, pause_seconds
 from fencedlock._platform import liveness
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock.fencing.memory import MonotonicFence

@@ -7,8 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from fencedlock._core.claims import BoundLock, Claim
-from fencedlock._core.owners import Owner
+from fencedlock._core.claims import BoundLock, Claim, Owner
 from tests.support.claims import LEASE_SECONDS
 
 

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from fencedlock._core.waiting import FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS, Retries
+from fencedlock._core.retries import FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS, Retries
 from fencedlock.errors import BackendUnavailableError
 
 OUTAGE_SECONDS = 5.0

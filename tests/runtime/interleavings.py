@@ -123,7 +123,7 @@ RACES = {
     "a hold ends while the heartbeat plans its renewal": Race(
         _begun,
         (HeartbeatScene.discard, HeartbeatScene.settle),
-        lambda scene: not scene.scheduler._schedules.targets(),
+        lambda scene: not scene.scheduler._due_times.targets(),
     ),
     "a wait begins while it is cancelled": Race(
         Waiter,

@@ -17,15 +17,30 @@ import pytest
 import fencedlock.asyncio
 from fencedlock import Client, FencedLockError
 from fencedlock._core import claims
-from fencedlock._runtime import acquiring, blocking, holding, lifecycle, local_queues, withdrawing
-from fencedlock.asyncio import _operations as operations
+from fencedlock._runtime import (
+    acquiring,
+    holding,
+    lifecycle,
+    local_queues,
+    task_driver,
+    thread_driver,
+    withdrawing,
+)
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
 FILES = {
     module.__file__
-    for module in (acquiring, blocking, withdrawing, holding, local_queues, claims, operations)
+    for module in (
+        acquiring,
+        thread_driver,
+        withdrawing,
+        holding,
+        local_queues,
+        claims,
+        task_driver,
+    )
 }
 
 
@@ -129,7 +144,7 @@ def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
     scheduler = client._state.scheduler
     closer = threading.Thread(target=client.close)
     round_has_ended, closer_waits = threading.Event(), threading.Event()
-    send_release = blocking._send_release
+    send_release = thread_driver._send_release
 
     def send_after_closing_began(settings: Any, hold: claims.Hold) -> Any:
         scheduler.add(hold, 0.0)
@@ -140,7 +155,7 @@ def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
         return send_release(settings, hold)
 
     monkeypatch.setattr(lifecycle, "time", SimpleNamespace(sleep=lambda _: closer_waits.set()))
-    monkeypatch.setattr(blocking, "_send_release", send_after_closing_began)
+    monkeypatch.setattr(thread_driver, "_send_release", send_after_closing_began)
     with client.RLock(name):
         pass
     closer.join()

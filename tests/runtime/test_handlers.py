@@ -22,7 +22,7 @@ import fencedlock
 from fencedlock import Client
 from fencedlock._platform.threads import is_service_thread
 from fencedlock._runtime import local_queues, owners
-from fencedlock._runtime.blocking import ThreadAcquisition
+from fencedlock._runtime.thread_driver import ThreadAcquisition
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Handler

@@ -393,8 +393,8 @@ def test_ctrl_c_in_a_renewal_leaves_no_hold_without_its_renewals(
     with heartbeat._mutex:  # so that the heartbeat's thread has moved none of them yet
         for lock in locks:
             lock.acquire()
-        newcomers = _InterruptedOnce(heartbeat._schedules._newcomers)
-        heartbeat._schedules._newcomers = newcomers
+        newcomers = _InterruptedOnce(heartbeat._due_times._newcomers)
+        heartbeat._due_times._newcomers = newcomers
         with pytest.raises(KeyboardInterrupt):
             locks[0].renew()
         assert {hold.bound.name for hold in heartbeat.holds()} == {lock.name for lock in locks}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import threading
 
-from fencedlock._core.owners import Owner
+from fencedlock._core.claims import Owner
 from fencedlock._runtime.owners import this_thread
 
 

@@ -9,9 +9,8 @@ from typing import cast
 
 import pytest
 
-from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.claims import BoundLock, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseEvent, LeaseState
-from fencedlock._core.owners import Owner
 
 STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
 """A release of a lost or released hold raises before it comes to the twins."""

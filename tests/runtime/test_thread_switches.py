@@ -17,22 +17,22 @@ from fencedlock._platform import threads
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.threads import Worker
+from fencedlock._runtime.due_times import DueTimes
 from fencedlock._runtime.scheduler import Scheduler
-from fencedlock._runtime.schedules import Schedules
 from tests.support.interrupts import ThreadSwitch
 
 
 @pytest.mark.parametrize("interval", [1.0, 2.0], ids=["same queue", "new queue"])
 def test_closing_lists_the_schedule_while_another_thread_adds_to_it(interval: float) -> None:
-    def add(schedules: Schedules[Any], target: str, interval_seconds: float) -> None:
+    def add(schedules: DueTimes[Any], target: str, interval_seconds: float) -> None:
         schedules.plan(target, interval_seconds, 0.0)
         schedules.next_due()  # moves the target into its queue
 
-    def read(schedules: Schedules[Any]) -> None:
+    def read(schedules: DueTimes[Any]) -> None:
         assert schedules.targets()[:2] == ["a", "b"]
 
     for number in itertools.count(1):
-        schedules: Schedules[Any] = Schedules()
+        schedules: DueTimes[Any] = DueTimes()
         add(schedules, "a", 1.0)
         add(schedules, "b", 1.0)
         switch = ThreadSwitch(number, partial(add, schedules, "c", interval))

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from fencedlock._api.handle import handle_of
-from fencedlock._core import claims, waiting
+from fencedlock._core import claims, retries
 from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
-from fencedlock._core.waiting import SLOW_SECONDS
+from fencedlock._core.retries import SLOW_SECONDS
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime import acquiring, client_state
 from fencedlock._runtime.acquiring import Acquisition
@@ -146,7 +146,7 @@ def begin(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> Iterator[Begin]:
     for module in (acquiring, client_state):
         monkeypatch.setattr(module, "now_seconds", lambda: drivers[-1].now if drivers else 0.0)
     monkeypatch.setattr(claims, "TRUSTED_FRACTION", 1.0)
-    monkeypatch.setattr(waiting, "pause_seconds", lambda _: PAUSE_SECONDS)
+    monkeypatch.setattr(retries, "pause_seconds", lambda _: PAUSE_SECONDS)
     monkeypatch.setattr(client_state.ClientState, "request_seconds", lambda *_: REQUEST_SECONDS)
     lock = client.FairLock("x")
 

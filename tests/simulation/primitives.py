@@ -14,7 +14,7 @@ from typing import Any, Self
 import fencedlock._platform.clock
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform import interrupts, threads
-from fencedlock._runtime import blocking, deadlocks, owners, scheduler
+from fencedlock._runtime import deadlocks, owners, scheduler, thread_driver
 from tests.simulation.world import Thread, World
 
 WALL_CLOCK_SECONDS = 1_700_000_000.0
@@ -361,9 +361,9 @@ def system_of(*modules: Any) -> Iterator[Patches]:
         from fencedlock._api.handle import CallerOwned
 
         patches.set(CallerOwned, "owner", staticmethod(current_owner))
-        patches.set(blocking, "Wakeup", Wakeup)
+        patches.set(thread_driver, "Wakeup", Wakeup)
         patches.set(scheduler, "Wakeup", Wakeup)
-        patches.set(blocking, "this_thread", ThisThread())
+        patches.set(thread_driver, "this_thread", ThisThread())
         patches.set(deadlocks, "this_thread", ThisThread())
         for module in library:
             if getattr(module, "Worker", None) is threads.Worker and module is not threads:

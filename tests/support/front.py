@@ -17,6 +17,6 @@ def leftovers(client: fencedlock.Client) -> list[str]:
     found = [f"hold of {entry.name!r}" for entry in entries if entry and entry.holds]
     found += [f"claim {claim_id}" for claim_id in state.claims.copy()]
     found += [f"queue of {key.name!r}" for key in state.queues._by_key.copy()]
-    found += [f"schedule of {target!r}" for target in state.scheduler._schedules.targets()]
+    found += [f"schedule of {target!r}" for target in state.scheduler._due_times.targets()]
     found += ["cleanup"] * len(state.scheduler.cleanups)
     return found

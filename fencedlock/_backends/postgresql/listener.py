@@ -23,7 +23,7 @@ from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Settings
 from fencedlock._core.backend import Listener
-from fencedlock._core.waiting import pause_seconds
+from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, raise_if_handlers
 from fencedlock._platform.threads import Worker

@@ -21,7 +21,7 @@ from fencedlock._backends.redis.refusals import Meaning, meaning_of
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.failures import record_attempt
-from fencedlock._core.waiting import MIN_REQUEST_SECONDS
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler
 from fencedlock._platform.process import initialized, reset_if_forked

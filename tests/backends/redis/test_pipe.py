@@ -21,9 +21,9 @@ from fencedlock._backends.redis import pipe as pipe_module
 from fencedlock._backends.redis.pipe import Pipe
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.loop_session import session_of
 from fencedlock._runtime.owners import current_owner
 from fencedlock.asyncio import FairLock, Lock, RLock
-from fencedlock.asyncio._session import session_of
 from tests.support.async_waiting import eventually, waiting
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, TimeLimit, TimeLimitError

@@ -16,7 +16,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError, FencingToken
-from fencedlock._core import waiting
+from fencedlock._core import retries
 from tests.support.fixture_types import Connect, NewContender, NewProxy, NewRedis
 from tests.support.proxy import LOSE_REPLY
 from tests.support.servers import RedisServer, free_port, wait_for_replicas
@@ -50,7 +50,7 @@ def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # Report the first error. The last retries may leave a healthy replica too little time.
-    monkeypatch.setattr(waiting, "SHORT_SECONDS", math.inf)
+    monkeypatch.setattr(retries, "SHORT_SECONDS", math.inf)
     client = connect(f"{master.url}?min_replicas=2", ttl=600, socket_timeout=2, outage_timeout=1)
     lock = client.RLock("x")
     with lock.within(60):

@@ -24,7 +24,7 @@ from fencedlock._core.responses import (
     ClaimResponse,
     RenewResponse,
 )
-from fencedlock._core.waiting import MIN_REQUEST_SECONDS
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.threads import ThreadPool

@@ -10,13 +10,13 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.loss import report_notice
+from fencedlock._runtime.loss import report_step_down
 
 MAX_SLEEP_SECONDS = 0.25
 """The longest sleep, because ``renew`` may shorten the lease or the host may be suspended."""
 
 
-class NoticeTimer:
+class StepDownTimer:
     """Watches the lease of one term of an election.
 
     It has its own thread, because the heartbeat may be stuck in a request to a silent server.
@@ -33,7 +33,7 @@ class NoticeTimer:
         if self._hold.deadline == math.inf:
             return
         with suppress(RuntimeError):  # no thread can be started in an exit handler
-            Worker(self._watch, "fencedlock-notice").start()
+            Worker(self._watch, "fencedlock-step-down").start()
 
     def release(self) -> None:
         """End the thread. The ``lost`` event calls this too, as the timer is its ``Sleeper``."""
@@ -41,9 +41,9 @@ class NoticeTimer:
 
     def _watch(self) -> None:
         while self._hold.is_active():
-            seconds = self._hold.notice_at() - now_seconds()
+            seconds = self._hold.step_down_at() - now_seconds()
             if seconds <= 0:
-                report_notice(self._state, self._hold)
+                report_step_down(self._state, self._hold)
                 return
             if self._released.wait(min(seconds, MAX_SLEEP_SECONDS)):
                 return

@@ -19,7 +19,7 @@ MAX_AT_ONCE = 2000
 _Target = TypeVar("_Target", bound=Hold | Claim)
 
 
-class Schedules(Generic[_Target]):
+class DueTimes(Generic[_Target]):
     """Targets that are due at regular intervals.
 
     Each interval has a queue of its own. Appending keeps such a queue sorted by due time, so the

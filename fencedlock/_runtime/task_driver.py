@@ -1,4 +1,4 @@
-"""How a task acquires and releases a lock. ``_runtime/blocking.py`` does the same for a thread."""
+"""How a task acquires and releases a lock. ``thread_driver.py`` does the same for a thread."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NoReturn
 
-from fencedlock._core.claims import KEPT, Claim, Hold
+from fencedlock._core.claims import KEPT, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseState
-from fencedlock._core.owners import Owner
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import holding
@@ -27,6 +26,7 @@ from fencedlock._runtime.holding import (
     release_lost,
     unless_checked,
 )
+from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
 from fencedlock._runtime.loss import lost_error
 from fencedlock._runtime.withdrawing import (
     WITHDRAW_SECONDS,
@@ -35,7 +35,6 @@ from fencedlock._runtime.withdrawing import (
     withdraw_later,
     withdraw_seconds,
 )
-from fencedlock.asyncio._session import Session, TaskWakeup, retrieve_exception, session_of
 from fencedlock.errors import LockLostError, NotOwnedError
 
 # Looking up a member of an enum is slow, and every release needs these.

@@ -1,4 +1,4 @@
-"""How a thread acquires and releases a lock. ``asyncio/_operations.py`` does the same for a task.
+"""How a thread acquires and releases a lock. ``task_driver.py`` does the same for a task.
 
 A signal handler or a finalizer may acquire a lock while its thread is in the middle of acquiring or
 releasing that same lock. The interrupted call cannot go on until the handler returns, so the
@@ -12,9 +12,8 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from fencedlock._core.claims import KEPT, Claim, Hold
+from fencedlock._core.claims import KEPT, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseState
-from fencedlock._core.owners import Owner
 from fencedlock._core.responses import RELEASED, ClaimResponse, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late

@@ -17,8 +17,8 @@ from fencedlock._platform.interrupts import Event
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.threads import service_executor
 from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.due_times import DueTimes
 from fencedlock._runtime.owners import running_loop, this_thread
-from fencedlock._runtime.schedules import Schedules
 from fencedlock._runtime.withdrawing import give_up
 
 MAX_THREADS = 8
@@ -67,7 +67,7 @@ class Session:
         """The number of tasks that are inside :meth:`listen`."""
         self._threads = service_executor(MAX_THREADS, "fencedlock-asyncio")
         self.calls: LoopCalls = state.backend.calls_of_loop(loop, self.client_id, self._threads)
-        self._keepalives: Schedules[Claim] = Schedules()
+        self._keepalives: DueTimes[Claim] = DueTimes()
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._keepalive_at = math.inf
         self._tasks: set[asyncio.Task[Any]] = set()
