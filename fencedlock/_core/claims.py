@@ -202,6 +202,9 @@ class Waker(Protocol):
 class ClaimQueue(Protocol):
     """The queue in which a claim waits inside its process. See ``_runtime/local_queues.py``."""
 
+    def admit(self, claim: Claim) -> None:
+        """Make a claim from the backlog a member, and wake it."""
+
     def answered(self, claim: Claim, response: ClaimResponse) -> None:
         """Record that the server has responded to a member."""
 

@@ -86,7 +86,7 @@ class Acquisition(ABC):
     loop: weakref.ref[AbstractEventLoop] | None = None
     """The event loop of a task."""
     is_nested: bool = False
-    """True for a signal handler or finalizer that has interrupted an acquisition or a release."""
+    """True for a handler or finalizer that is known to have interrupted one of our calls."""
     _previous: Claim | None = None
     _kept_alive: Claim | None = None
     """The latest claim for which keepalives were started."""

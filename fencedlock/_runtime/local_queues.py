@@ -111,8 +111,8 @@ class LocalQueues:
                 size = self._backend.waiters_per_queue if claim.fair else 1
                 has_batches = self._has_batches and not claim.fair
                 queue = LocalQueue(self._by_key, key, size, holds if has_batches else None)
-                self._by_key[key] = queue
-            claim.join_queue(queue)
+            claim.join_queue(queue)  # first, so that giving up the claim removes an empty queue
+            self._by_key.setdefault(key, queue)
             is_member = queue.add(claim, skips_backlog=skips_backlog)
             return None if is_member else queue
 
@@ -252,7 +252,6 @@ class LocalQueue:
         return False
 
     def admit(self, claim: Claim) -> None:
-        """Make a claim from the backlog a member, and wake it."""
         with STATE_MUTEX:
             # The wake-up comes first, so that a signal handler cannot leave a member asleep. The
             # claimant needs the mutex to find out why it was woken.

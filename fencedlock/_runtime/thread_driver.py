@@ -8,6 +8,7 @@ acquisition in the same thread ends that work first. See :func:`_end_interrupted
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -51,7 +52,7 @@ from fencedlock.errors import (
 )
 
 FIRST_SLEEP_SECONDS = 0.1
-"""The longest first sleep of a thread. Most waits end in it, so it skips a slow precaution."""
+"""The longest first sleep of a thread. Most waits end in it, so it skips two slow precautions."""
 
 HANDLER_POLL_SECONDS = 0.1
 """The interval at which a waiting signal handler or finalizer polls the server.
@@ -148,6 +149,10 @@ class ThreadAcquisition(Acquisition):
         claim.sleeps_on(self._wakeup)
 
     async def sleep(self, claim: Claim, seconds: float, *, at_server: bool) -> None:
+        if self._has_slept and not self.is_nested and _interrupts_backend():
+            self.is_nested = True
+            if claim.queue is not None:  # its members may need the interrupted call's connection
+                claim.queue.admit(claim)
         wakeup = self._wakeup
         wait = partial(self.state.backend.wait, claim, wakeup) if at_server else wakeup.wait
         if self.is_nested and at_server:
@@ -181,6 +186,16 @@ class ThreadAcquisition(Acquisition):
 
     def withdraw_after_error(self, claim: Claim, error: BaseException) -> None:
         give_up(self.state, claim, reachable=not isinstance(error, BackendUnavailableError))
+
+
+def _interrupts_backend() -> bool:
+    """Return True in a signal handler or finalizer that has interrupted a request of any kind."""
+    frame = sys._getframe().f_back  # noqa: SLF001 - documented in spite of its underscore
+    while frame is not None:
+        if str(frame.f_globals.get("__name__")).startswith("fencedlock._backends."):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -> None:

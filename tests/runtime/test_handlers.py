@@ -360,6 +360,40 @@ def test_a_handler_waits_at_the_server_and_not_behind_other_threads(
 
 
 @pytest.mark.parametrize("server_kind", ["valkey"])
+def test_a_handler_that_interrupts_an_inspection_leaves_the_backlog(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The threads ahead of the handler may need the connection of the interrupted request."""
+    lock, theirs = stage.client.RLock(stage.name), stage.other.Lock(stage.name)
+    backend: Any = stage.client._state.backend
+    converse = backend.connections.converse
+
+    def await_waiters(count: int) -> None:
+        eventually(lambda: len(stage.other.inspect(stage.name).waiters) == count, 20)
+
+    def release_for_the_handler() -> None:
+        try:
+            await_waiters(3)
+        finally:
+            theirs.release()
+
+    def interrupted(*arguments: object, **options: object) -> object:
+        if threading.current_thread() is threading.main_thread():
+            monkeypatch.setattr(backend.connections, "converse", converse)
+            visit(lock)
+        return converse(*arguments, **options)
+
+    theirs.acquire()
+    for count in (1, 2):  # the first thread needs no local queue, and the second fills it
+        stage.pool.submit(visit, lock)
+        await_waiters(count)
+    released = stage.pool.submit(release_for_the_handler)
+    monkeypatch.setattr(backend.connections, "converse", interrupted)
+    lock.info()
+    released.result()
+
+
+@pytest.mark.parametrize("server_kind", ["valkey"])
 def test_a_member_that_is_stuck_in_a_handler_does_not_block_the_backlog(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:

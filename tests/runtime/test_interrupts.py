@@ -276,6 +276,21 @@ def test_at_each_place_of_a_wait_in_a_local_queue(size: int, stage: _Stage, name
     assert not state.queues._by_key
 
 
+@pytest.mark.parametrize("server", ["redis"], indirect=True)
+def test_an_interrupted_first_waiter_leaves_no_local_queue(stage: _Stage, name: str) -> None:
+    lock = stage.client.RLock(name)
+    with stage.client.Lock(name):
+        assert not lock.acquire(timeout=0.005)  # subscribes to notifications
+        for number in range(1, MAX_PLACES):
+            interrupt = Interrupt(number, TimeLimit)
+            with suppress(TimeLimit):
+                interrupt.run(lambda: lock.acquire(timeout=0.005))
+            assert not stage.client._state.queues._by_key, interrupt.where
+            if not interrupt.came:
+                break
+    assert number > 10
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("call", ["ping", "was_disconnected"])
