@@ -42,7 +42,7 @@ from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
 from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import acquire_nested, depth_changed, released_nested, renew
+from fencedlock._runtime.holding import acquire_nested, released_nested, renew
 from fencedlock._runtime.loss import raise_if_lost, report_lost
 from fencedlock._runtime.owners import Dropped, HandleOwner, current_owner
 from fencedlock._runtime.scheduler import Collected
@@ -505,7 +505,7 @@ class Handle:
         hold.levels += released.levels[1:]
         hold.replaces = released.replaces or released
         settings.entry.entered.set((hold.claim.id, hold.depth))
-        depth_changed(settings.state, hold)
+        settings.state.scheduler.sync_soon(hold)
 
 
 def _as_attribute_error(error: NotOwnedError) -> NotOwnedAttributeError:

@@ -53,6 +53,7 @@ LOST = "lost"
 """The owner on the server while the lock delay keeps a lock closed after a lost hold."""
 
 # Looking up a member of an enum is slow, and every release needs these.
+_HELD = LeaseState.HELD
 _LOST = LeaseState.LOST
 _RELEASED = LeaseState.RELEASED
 
@@ -820,7 +821,7 @@ class Hold:
 
     def is_active(self) -> bool:
         """Return True while the lease is neither lost nor released, so that it needs renewals."""
-        return self.state is LeaseState.HELD or self.state is LeaseState.UNKNOWN
+        return self.state is _HELD or self.state is LeaseState.UNKNOWN
 
     def remaining(self, now: float) -> float:
         """Return the seconds that are left of the lease by the local clock, or 0 if it is lost."""
@@ -874,7 +875,8 @@ class Hold:
             if operation >= self._lease_operation:
                 self.deadline = deadline
             self.unconfirmed = None
-            self.happened(LeaseEvent.RENEWED)
+            if self.state is not _HELD:
+                self.happened(LeaseEvent.RENEWED)
 
     def happened(self, event: LeaseEvent, reason: str = "") -> bool:
         """Apply an event to the state of the lease. Return True if the state has changed."""
@@ -935,30 +937,18 @@ class Hold:
         if self.levels.pop() == _OUTERMOST:
             self.state = _RELEASED
 
-    def number_change(self) -> bool:
-        """Give the current depth its :attr:`operation`. Return True if the server must be updated.
+    def next_update(self) -> HoldUpdate:
+        """Return the update for a request, and record that it may reach the server.
 
-        No update is needed if the depth returns to the value that was last sent, so a short nested
-        acquisition costs no request.
+        A new depth gets its :attr:`operation` only here, so a nested acquisition that ends before
+        the next request costs nothing.
         """
         with STATE_MUTEX:
-            # A HoldUpdate for the default would be a call, where a signal handler could raise.
-            sent = self._last_update or (0, 1, self.claim.lease_seconds)
-            sent_operation, sent_depth, sent_seconds = sent
-            if self.depth == sent_depth and self.lease_seconds == sent_seconds:
-                if self._lease_operation <= sent_operation:
-                    self.operation = sent_operation
-                    return False
-            elif self.operation != sent_operation:
-                return True  # the current number is still unused
-            self.operation += 1
-            return True
-
-    def next_update(self) -> HoldUpdate:
-        """Return the update for a request, and record that it may reach the server."""
-        with STATE_MUTEX:
-            self.number_change()
-            update = HoldUpdate(self.operation, self.depth, self.lease_seconds)
+            depth = self.depth
+            sent = self._last_update
+            if depth != (1 if sent is None else sent.depth):
+                self.operation += 1
+            update = HoldUpdate(self.operation, depth, self.lease_seconds)
             if update.operation:
                 self._last_update = update
             return update
@@ -967,7 +957,9 @@ class Hold:
     def is_synced(self) -> bool:
         """True if the current depth and lease length have been put into a request."""
         sent = self._last_update
-        return self.operation == (0 if sent is None else sent.operation)
+        if sent is None:
+            return self.operation == 0 and self.depth == 1
+        return self.operation == sent.operation and self.depth == sent.depth
 
     # --- what the user has learned
 

@@ -517,8 +517,9 @@ class LockEntry:
         """Record that the calling context is about to add a level to this hold."""
         claim_id, depth = self.entered.get()
         # The context is one level ahead if the caller has interrupted a nested acquisition.
-        own_depth = max(depth, hold.depth) if claim_id == hold.claim.id else hold.depth
-        self.entered.set((hold.claim.id, own_depth + 1))
+        if claim_id != hold.claim.id or depth < len(hold.levels):
+            depth = hold.depth
+        self.entered.set((hold.claim.id, depth + 1))
 
     def is_callers(self, hold: Hold) -> bool:
         """Return False if the calling thread has this hold, but on behalf of another context."""

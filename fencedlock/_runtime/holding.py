@@ -39,7 +39,9 @@ from fencedlock.errors import (
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-_RELEASED = LeaseState.RELEASED  # looking up a member of an enum can run Python code
+# Looking up a member of an enum is slow, and can run Python code.
+_HELD = LeaseState.HELD
+_RELEASED = LeaseState.RELEASED
 
 
 def begin_release(state: ClientState, hold: Hold) -> bool:
@@ -222,7 +224,7 @@ def release_dropped(state: ClientState, hold: Hold) -> None:
     if hold.state is _RELEASED:
         release_in_background(state, hold)
     elif hold.is_active():
-        depth_changed(state, hold)
+        state.scheduler.sync_soon(hold)
 
 
 def release_interrupted(state: ClientState, hold: Hold) -> None:
@@ -266,7 +268,7 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
     if not hold.add_level():
         return False
     try:
-        depth_changed(state, hold)
+        state.scheduler.sync_soon(hold)
         if hold.renew_until != math.inf and hold.show_progress(now_seconds()):
             state.scheduler.add(hold, 0.0)
     except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
@@ -285,15 +287,10 @@ def released_nested(state: ClientState, hold: Hold) -> None:
     Raises:
         LockLostError: The lease has ended.
     """
-    if not hold.checked:
+    is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
+    if is_doubtful and not hold.checked:
         raise_if_lost(state, hold)
-    depth_changed(state, hold)
-
-
-def depth_changed(state: ClientState, hold: Hold) -> None:
-    """Have the heartbeat send the new depth of a hold to the server soon."""
-    if hold.number_change():
-        state.scheduler.sync_soon(hold)
+    state.scheduler.sync_soon(hold)
 
 
 def sync_depth(state: ClientState, hold: Hold) -> None:

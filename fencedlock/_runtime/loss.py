@@ -28,6 +28,8 @@ from fencedlock.errors import LockLostError, NotOwnedError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
+_HELD = LeaseState.HELD  # looking up a member of an enum is slow
+
 
 def raise_if_lost(state: ClientState, hold: Hold) -> None:
     """Check that a hold is still valid, without I/O.
@@ -37,6 +39,8 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
         NotOwnedError: The hold has been released.
     """
     now = now_seconds()
+    if hold.state is _HELD and now < hold.deadline:
+        return
     if hold.state is not LeaseState.LOST and now >= hold.deadline:
         report_deadline_passed(state, hold, now)
     if hold.state is LeaseState.LOST:
