@@ -39,12 +39,17 @@ def raise_if_patched_too_late() -> None:
         socket.socket is not _socket_at_import
         or threading.local is not _local_at_import
         or _thread.start_new_thread is not _start_at_import
-    ) and ("gevent.monkey" in sys.modules or "eventlet" in sys.modules):  # and not pytest-socket
+    ) and may_have_greenlets():  # and not pytest-socket
         raise ConfigurationError(
             "gevent or eventlet patched the standard library after fencedlock was imported: call "
             "gevent.monkey.patch_all() or eventlet.monkey_patch() before the import, at the top of "
             "the program"
         )
+
+
+def may_have_greenlets() -> bool:
+    """Return True if a thread may be a greenlet, which would block all others in C code."""
+    return "gevent.monkey" in sys.modules or "eventlet" in sys.modules
 
 
 def select_without_eventlet() -> ModuleType:

@@ -17,6 +17,7 @@ from typing import NamedTuple, TypeAlias
 from fencedlock._core.backend import Backend
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.greenlets import may_have_greenlets
 from fencedlock._platform.threads import Worker, interpreter_ends
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.cleanups import Cleanup, Cleanups
@@ -118,8 +119,8 @@ class Scheduler:
         """Has the thread clean up something. It takes no mutex, so destructors may call it.
 
         Once the thread has been started, this is ``SimpleQueue.put`` itself. That is C code, so no
-        signal handler can raise an exception before the message is queued. It does not wake the
-        thread, which finds the message within :data:`MAILBOX_SECONDS`.
+        signal handler can raise an exception before the message is queued. It wakes only a thread
+        that has nothing planned. Any other finds the message within :data:`MAILBOX_SECONDS`.
         """
         self._wake_at = math.inf
         """When the thread plans to wake. Whoever needs it earlier must also send it mail."""
@@ -332,6 +333,11 @@ class Scheduler:
         is_idle = self._connection_check_at is None and self.next_due() == math.inf
         self._sleeps_until = math.inf if is_idle else max(now_seconds(), self._wake_at)
         while self._mailbox.empty() and (seconds := self._wake_at - now_seconds()) > 0:
+            if seconds == math.inf and not may_have_greenlets():
+                mail = self._mailbox.get()  # without a timeout, this is safe
+                if mail is not None:
+                    receive(mail)
+                break
             self._wakeup.sleep(min(seconds, MAILBOX_SECONDS))
         self.log_standstill()
         while not self._mailbox.empty():
