@@ -176,3 +176,16 @@ def test_an_unused_lock_object_sees_the_hold_of_another_one(name: str) -> None:
     with fencedlock.default_client() as client, client.RLock(name) as token:
         assert fencedlock.RLock(name).token == token
         assert fencedlock.RLock(name).depth == 1
+
+
+@pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
+def test_help_shows_no_public_method_under_a_private_class(package: Any) -> None:
+    classes = [each for name in package.__all__ if inspect.isclass(each := getattr(package, name))]
+    hidden = [
+        f"{cls.__name__}.{member.name}"
+        for cls in classes
+        for member in inspect.classify_class_attrs(cls)
+        if "._" in member.defining_class.__module__ and not member.name.startswith("_")
+    ]
+    assert not hidden
+    assert "acquire" not in vars(package.FairLock)
