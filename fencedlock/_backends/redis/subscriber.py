@@ -30,7 +30,7 @@ from fencedlock._platform.interrupts import (
     raised_by_handler,
 )
 from fencedlock._platform.readiness import Readiness
-from fencedlock._platform.sockets import Poll, call_within, limit_waiting, make_poll, poll_within
+from fencedlock._platform.sockets import Poll, make_poll, poll_within
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError, BackendUnavailableError
@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-_CHUNK_BYTES = 4096
+_CHUNK_BYTES = 16384
+"""The largest TLS record. A smaller read could leave decrypted data, which a poll does not see."""
 _MAX_UNREAD_BYTES = 65536
 _ALLOCATION = re.compile(rb"\d{1,16}(,\d{1,10})+")
 _MESSAGE = re.compile(rb"\*3\r\n\$7\r\nmessage\r\n\$\d+\r\n[^\r]*\r\n\$\d+\r\n([^\r]*)\r\n")
@@ -369,7 +370,6 @@ class Subscriber:
             stream = _Stream(wire.sock, listener, self._may_be_issued)
             self._stream = stream
             if self._loop is not None:
-                stream.use_in_loop()
                 self._loop.call_soon_threadsafe(self._begin_in_loop, stream)
         except Exception as error:
             raise self._connections.refusal(error) from error
@@ -420,13 +420,13 @@ class _Stream:
         self.cut: bool = False
         """True once no more messages can arrive."""
         self._sock = sock
-        self._in_loop = False
         self.descriptor: int = sock.fileno()
         """The file descriptor of the connection."""
-        self._pending: Callable[[], int] | None = getattr(sock, "pending", None)
         self._listener = listener
         self._may_be_issued = may_be_issued
         self._unread = b""
+        self._is_receiving = False
+        """True while the reader may have messages that it has not delivered yet."""
         self._silent_at = now_seconds() + SILENCE_SECONDS
         """The local time by which more data must arrive.
 
@@ -437,7 +437,9 @@ class _Stream:
         self._wake_writer.setblocking(False)
         self._wake_reader.setblocking(False)
         self._poll: Poll | None = None
-        limit_waiting(sock, SILENCE_SECONDS)
+        # A readable socket may have nothing to return: a signal handler may have read the data
+        # since the poll, or only a part of a TLS record may have arrived.
+        sock.setblocking(False)
 
     def read_until(self, wakeup: Wakeup, until: float, *, to_the_end: bool = False) -> None:
         """Read until the wakeup is set or the local time ``until``. Poll at least once.
@@ -447,6 +449,11 @@ class _Stream:
 
         Sets :attr:`cut` if the connection has ended.
         """
+        if self._is_receiving:
+            # A signal handler has interrupted the reader, and may wait for the thread that the
+            # undelivered message is for. A keepalive tells that thread the same.
+            self._listener.reconnected()
+            self._is_receiving = False
         try:
             while not self.cut:
                 wakeup.begin_poll(self.wake)
@@ -477,17 +484,10 @@ class _Stream:
         finally:
             wakeup.end_poll()
 
-    def use_in_loop(self) -> None:
-        """Make the socket non-blocking, because an event loop will read it."""
-        self._in_loop = True
-        self._sock.setblocking(False)
-
     def read_ready(self) -> None:
         """Read the available data in an event loop. Sets :attr:`cut` if the stream has ended."""
         try:
             self._receive()
-        except NOT_NOW:
-            pass
         except (OSError, ValueError) as error:
             logger.debug("the subscriber was disconnected: %s", error)
             self.cut = True
@@ -534,22 +534,19 @@ class _Stream:
 
     def _receive(self) -> None:
         try:
-            if self._pending is None:
-                received = self._sock.recv(_CHUNK_BYTES)
-            else:  # TLS blocks until the rest of a record has arrived.
-                read = partial(self._sock.recv, _CHUNK_BYTES)
-                received = call_within(self._sock, read, SILENCE_SECONDS)
-                while self._pending():  # TLS may have buffered data that poll() can't see.
-                    received += self._sock.recv(_CHUNK_BYTES)
+            self._is_receiving = True
+            received = self._sock.recv(_CHUNK_BYTES)
             if not received:
                 self.cut = True
             self._silent_at = now_seconds() + SILENCE_SECONDS
             self._pinged = False
             self._read(received)
         except BaseException as error:
-            if not (self._in_loop and isinstance(error, NOT_NOW)):
+            if not isinstance(error, NOT_NOW) or raised_by_handler(error) is not None:
                 self.cut = True  # Received messages may be lost, so all waiters must poll.
-            raise
+                raise
+        finally:
+            self._is_receiving = False
 
     def _read(self, received: bytes) -> None:
         if not self._unread:

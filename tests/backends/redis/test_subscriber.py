@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
@@ -24,10 +24,11 @@ import fencedlock
 from fencedlock._backends.redis.subscriber import _Stream
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import is_owned
+from fencedlock._platform.sockets import is_readable
 from fencedlock._platform.wakeup import Wakeup
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender, NewProxy
-from tests.support.interrupts import Interrupt, TimeLimit
+from tests.support.interrupts import Handler, Interrupt, TimeLimit
 from tests.support.proxy import HOLD, HOLD_AND_CUT, Proxy
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually, queue_up
@@ -444,3 +445,51 @@ def test_a_sleeping_thread_becomes_the_reader_wherever_the_reader_is_interrupted
             if not interrupt.came:
                 break
     assert number > 10
+
+
+@pytest.mark.parametrize("scheme", ["redis", pytest.param("rediss", marks=pytest.mark.slow)])
+def test_a_handler_can_wait_for_a_thread_whose_notification_was_being_read(
+    scheme: str,
+    server: RedisServer,
+    connect: Connect,
+    name: str,
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Afterwards, the interrupted reader must not wait for data that the handler has read."""
+    # Otherwise a keepalive or a timer would make up for a notification that is not delivered.
+    monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 600.0)
+    monkeypatch.setattr("fencedlock._runtime.acquiring.SLOW_SECONDS", 600.0)
+    monkeypatch.setattr("fencedlock._runtime.thread_driver.FIRST_SLEEP_SECONDS", 0.0)
+    url = server.url
+    if scheme == "rediss":
+        _, port, authority = request.getfixturevalue("tls")
+        url = f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}"
+    client = connect(url, ttl=600)
+    lock = client.FairLock(name)
+    theirs = connect(url, ttl=600).FairLock(name)
+    backend: Any = client._state.backend
+    client._state.listen(60)
+    stream = eventually(lambda: backend._subscriber._stream)
+    timeouts: list[str] = []
+
+    def handle() -> None:
+        if lock.acquire(timeout=20):
+            lock.release()
+        else:
+            timeouts.append(handler.where)
+
+    with ThreadPoolExecutor(1) as pool, closing(client), backend._subscriber._turn:
+        for number in itertools.count(1):
+            with theirs:
+                waiter = pool.submit(visit, lock)
+                eventually(lambda: any(each.wakeup for each in client._state.registered_claims()))
+            eventually(lambda: is_readable(stream.descriptor))
+            handler = Handler(number, handle)
+            handler.run(partial(stream.read_until, Wakeup(), now_seconds(), to_the_end=True))
+            assert not timeouts
+            assert not stream.cut, handler.where
+            waiter.result(20)
+            if not handler.came:
+                break
+    assert number > 20
