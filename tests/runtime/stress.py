@@ -9,9 +9,6 @@ a lost lock, a stall, or a table that does not become empty.
 The run consists of short rounds. A round ends only when every caller in both processes has returned
 and the tables are empty. A single stuck caller therefore stops all progress, and later traffic
 can't rescue it.
-
-On etcd, a run fails unless it has ``--without lock``. A signal handler can run while gRPC holds the
-mutex of its channel. If that handler waits for a lock, no other thread can send a request.
 """
 
 from __future__ import annotations

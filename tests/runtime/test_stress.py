@@ -16,8 +16,7 @@ from tests.support.servers import RedisServer
 )
 def test_locks_stay_exclusive_and_never_stall(family: str, server_of: ServerOf, name: str) -> None:
     seconds = 2 if family == "redis" else 5
-    handlers = ("raise",) if family == "etcd" else stress.HANDLERS  # stress.py has the reason
-    assert stress.run(stress.Plan(server_of(family).url, name, seconds, handlers=handlers))
+    assert stress.run(stress.Plan(server_of(family).url, name, seconds))
 
 
 def test_an_overlap_is_noticed() -> None:

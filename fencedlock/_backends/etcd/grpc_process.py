@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext
+from functools import partial
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -58,17 +58,31 @@ GRPC_THREADS: Final = (
 # --- signal handlers and greenlets
 
 
+CLOSING_POLL_SECONDS = 0.001
+"""How often a thread that closes a channel checks whether the channel's streams have ended."""
+
+_do_nothing: Final = "".format
+"""A C function that accepts any arguments, and returns a false value."""
+
+
 class _InterruptibleCondition(threading.Condition):
-    """A condition whose ``with`` statement runs no Python code of its own.
+    """A condition that runs no Python code, and therefore no signal handler, during a call.
 
     gRPC guards each channel with a ``threading.Condition``. If a signal handler raises an exception
     at the start of ``Condition.__exit__``, the mutex stays locked, and every later call on the
-    channel blocks forever, in every thread. This class uses the C methods of the underlying lock
-    instead.
+    channel blocks forever, in every thread. A handler that runs in ``notify_all`` blocks those
+    calls until it returns, although it may be waiting for one of them to release a lock.
+
+    This class uses the C methods of the underlying lock, and polls instead of notifying. gRPC waits
+    only while it closes the channel, and always in a loop.
     """
 
     __enter__ = property(attrgetter("_lock.__enter__"))
     __exit__ = property(attrgetter("_lock.__exit__"))
+    notify_all = _do_nothing  # type: ignore[assignment]
+
+    def wait(self, timeout: float | None = None) -> bool:  # noqa: ARG002
+        return super().wait(CLOSING_POLL_SECONDS)
 
 
 def _cython_channel(channel: object) -> Any:
@@ -105,7 +119,7 @@ _CHANNEL_READY = 2
 
 
 def make_interruptible(channel: object) -> None:
-    """Prevent an exception from a signal handler from leaving the channel's mutex locked.
+    """Keep signal handlers from running while a call holds the channel's mutex.
 
     This does nothing if gRPC does not store the mutex where the known versions do.
     """
@@ -115,19 +129,24 @@ def make_interruptible(channel: object) -> None:
                 member.__class__ = _InterruptibleCondition
 
 
-def _unlock_observability() -> None:
-    """Remove the mutex under which every gRPC call looks up the observability plugin.
+def _replace_plugin_lookup() -> None:
+    """Let gRPC's calls look up the observability plugin without running Python code.
 
-    The lookup is a generator with a ``with`` statement. If a signal handler raises an exception at
-    the end of the lookup, the mutex stays locked. The mutex only prevents the registration of a
-    second plugin, so calls do not need it.
+    The original lookup runs under the channel's mutex, and takes a second mutex that an exception
+    from a signal handler can leave locked. That mutex only prevents the registration of a second
+    plugin, so calls do not need it.
 
-    This is the adapter for gRPC's private ``_plugin_lock``. It does nothing if there is no such
-    name.
+    This is the adapter for gRPC's private ``get_plugin`` and ``_OBSERVABILITY_PLUGIN``. It does
+    nothing if there are no such names.
     """
     module: Any = sys.modules.get("grpc._observability")
-    if hasattr(module, "_plugin_lock"):
-        module._plugin_lock = nullcontext()  # noqa: SLF001 - this function is its adapter
+
+    class Lookup:
+        __enter__ = staticmethod(partial(getattr, module, "_OBSERVABILITY_PLUGIN"))
+        __exit__ = _do_nothing
+
+    if hasattr(module, "get_plugin") and hasattr(module, "_OBSERVABILITY_PLUGIN"):
+        module.get_plugin = Lookup
 
 
 _LAZY_MODULES = ("grpc._channel", "grpc._simple_stubs", "grpc.experimental")
@@ -180,7 +199,7 @@ def load_grpc() -> Any:
             "from the main interpreter instead"
         ) from error
     _import_lazy_modules()
-    _unlock_observability()
+    _replace_plugin_lookup()
     gevent_monkey = sys.modules.get("gevent.monkey")
     if gevent_monkey is not None and gevent_monkey.is_module_patched("socket"):
         _init_gevent()

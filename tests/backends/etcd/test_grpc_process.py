@@ -7,9 +7,10 @@ import socket
 import subprocess
 import sys
 import threading
-from contextlib import nullcontext
+from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
+from typing import cast
 from unittest import mock
 
 import grpc
@@ -17,6 +18,7 @@ import pytest
 
 from fencedlock._backends.etcd import grpc_process
 from fencedlock._backends.etcd.connections import STATUS, _endpoint_of
+from fencedlock._platform.interrupts import Mutex, is_owned
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import NewEtcd
 
@@ -41,9 +43,40 @@ class TestInstalledGrpc:
         conditions = [type(each) for each in members if isinstance(each, threading.Condition)]
         assert conditions == [grpc_process._InterruptibleCondition]
 
-    def test_the_mutex_of_the_observability_plugin_is_removed(self) -> None:
+    def test_a_call_runs_no_python_code_under_the_mutex_of_its_channel(
+        self, etcd_server: EtcdServer
+    ) -> None:
+        """A signal handler could run there, and would hold up the calls of all other threads."""
+        functions: set[str] = set()
+
+        def record(frame: FrameType, event: str, _argument: object) -> None:
+            if event == "call" and is_owned(cast("Mutex", condition)):
+                functions.add(frame.f_code.co_qualname)
+
+        with closing(etcd_server.connections()) as connections:
+            channel = grpc_process._cython_channel(connections._channel(0))
+            members = gc.get_referents(*gc.get_referents(channel))
+            (condition,) = [each for each in members if isinstance(each, threading.Condition)]
+            gc.disable()  # On Python 3.11, any allocation may run a finalizer.
+            sys.setprofile(record)
+            try:
+                connections.call(STATUS, STATUS.request(), 30)
+            finally:
+                sys.setprofile(None)
+                gc.enable()
+        assert not functions
+
+    def test_an_observability_plugin_is_still_found(self) -> None:
         grpc_process.load_grpc()
-        assert isinstance(sys.modules["grpc._observability"]._plugin_lock, nullcontext)
+        module = sys.modules["grpc._observability"]
+        plugin = SimpleNamespace(observability_enabled=False, stats_enabled=False)
+        module.set_plugin(plugin)
+        try:
+            with pytest.raises(KeyError), module.get_plugin() as found:
+                raise KeyError
+        finally:
+            module.set_plugin(None)
+        assert found is plugin
 
     def test_the_lazy_modules_and_the_flag_for_gevent_exist(self) -> None:
         grpc_process.load_grpc()
