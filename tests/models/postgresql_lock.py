@@ -28,6 +28,8 @@ RULES = {
     "turn-end": "a turn ends if its waiter does not poll",
     "durable": "a grant is on disk before its client learns of it",
     "confirmed": "a grant does not count if its wait for the standby was cancelled",
+    "repeat": "a client repeats a release that no durable commit has confirmed",
+    "session": "a commit confirms only the releases of its own session",
 }
 
 FAULTS = ("crash", "slow", "leave", "freeze", "restart", "forge", "cancel", "share")
@@ -65,6 +67,10 @@ class World(NamedTuple):
     queue: tuple[int, ...] = ()
     is_unconfirmed: bool = False
     """The standby lacks the grant to the owner."""
+    unwritten: int = NOBODY
+    """Whose release is not on disk yet."""
+    is_forgotten: bool = False
+    """The owner's release was undone, but the owner takes it for durable."""
     is_blocked: bool = False
     """An operation holds the mutex of the name, and waits for a checked transaction."""
     granted_in: int = NOBODY
@@ -124,6 +130,8 @@ class Model:
                 yield f"{name} releases", self._release(world, who)
             elif me.state == "releases":
                 yield f"the release of {name} commits", _done(world._replace(owner=NOBODY), who)
+            elif _is_undone(world, who) and not world.is_forgotten and self.without != "repeat":
+                yield f"{name} repeats its release", self._offer(world._replace(owner=NOBODY))
 
     def _timeouts(self, world: World, who: int) -> Steps:
         me = world.contenders[who]
@@ -180,9 +188,21 @@ class Model:
                 yield f"the lease of {name} ends", _expire(world)
         if "restart" in self.faults:
             yield "the server crashes and restarts", self._restart(world)
+        yield from self._undone_releases(world)
         if world.is_unconfirmed:
             forgotten = world._replace(owner=NOBODY, is_unconfirmed=False)
             yield "the standby takes over", self._restart(forgotten)
+
+    def _undone_releases(self, world: World) -> Steps:
+        if world.unwritten != NOBODY:
+            undone = self._restart(world)._replace(owner=world.unwritten)
+            yield f"the server crashes, and loses the release of {NAMES[world.unwritten]}", undone
+        if world.owner == NOBODY or not _is_undone(world, world.owner):
+            return
+        name = NAMES[world.owner]
+        yield f"{name} gets another lock", world._replace(is_forgotten=self.without == "session")
+        if "crash" in self.faults:
+            yield f"{name} dies", _with(world, world.owner, Contender("dead"))
 
     def _share(self, world: World, who: int) -> Steps:
         """Let a waiter name an open transaction as its own, and then check in another one."""
@@ -190,7 +210,7 @@ class Model:
         if world.owner != NOBODY or len(checked) != 1 or world.is_blocked:
             return
         after = _unqueue(world, who)._replace(
-            owner=who, token=world.token + 1, granted_in=checked[0]
+            owner=who, token=world.token + 1, granted_in=checked[0], unwritten=NOBODY
         )
         step = f"{NAMES[who]} gets the lock in the transaction of {NAMES[checked[0]]}"
         yield step, _with(after, who, Contender("holds", after.token, is_valid=True))
@@ -210,6 +230,7 @@ class Model:
         return _with(after, who, world.contenders[who]._replace(polls=True, has_turn=False))
 
     def _restart(self, world: World) -> World:
+        world = world._replace(unwritten=NOBODY)
         for who, me in enumerate(world.contenders):
             if me.transaction != "none":
                 world = _change(world, who, transaction="ended")
@@ -241,6 +262,8 @@ class Model:
             return in_call._replace(is_blocked=True)
         if self.without == "mutex" and not world.queue:
             return in_call  # It has seen an empty queue, and has not committed yet.
+        if "restart" in self.faults:
+            in_call = in_call._replace(unwritten=who)
         return _done(self._offer(in_call._replace(owner=NOBODY, is_unconfirmed=False)), who)
 
     def _withdraw(self, world: World, who: int) -> World:
@@ -272,7 +295,7 @@ class Model:
         ahead = [world.contenders[each] for each in world.queue[: world.queue.index(who)]]
         if any(each.state == "waits" and (each.listens or each.has_turn) for each in ahead):
             return world._replace(damage="a waiter is overtaken")
-        world = _unqueue(world, who)._replace(owner=who, token=world.token + 1)
+        world = _unqueue(world, who)._replace(owner=who, token=world.token + 1, unwritten=NOBODY)
         return _with(world, who, Contender("holds", world.token, is_valid=True))
 
     def _commit(self, world: World, who: int) -> World:
@@ -283,6 +306,10 @@ class Model:
 
 def _is_checked(world: World) -> bool:
     return any(each.transaction == "checked" for each in world.contenders)
+
+
+def _is_undone(world: World, who: int) -> bool:
+    return world.owner == who and world.contenders[who].state == "done"
 
 
 def _expire(world: World) -> World:

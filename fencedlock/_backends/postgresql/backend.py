@@ -17,21 +17,17 @@ from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
 from fencedlock._backends.postgresql.keys import full_name
 from fencedlock._backends.postgresql.lock import Pollers, PostgreSQLLock
 from fencedlock._backends.postgresql.refusals import blocked, for_heartbeat
-from fencedlock._backends.postgresql.server import BLOCKED, Reply, Server
+from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server
 from fencedlock._backends.postgresql.settings import Settings
+from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse, RenewResponse
+from fencedlock._platform.clock import Deadline
 from fencedlock.errors import BackendError
-
-CHUNK = 50
-"""The most operations in one transaction.
-
-Each takes an advisory lock, and the server's table of locks has room for 64 per connection.
-"""
 
 _Target = TypeVar("_Target", Hold, Claim)
 _Response = TypeVar("_Response")
@@ -49,6 +45,7 @@ class PostgreSQLBackend(Backend):
         self.max_lease_seconds: float = math.inf
         self._server = Server(own, settings, contact)
         self._pollers = Pollers()
+        self._unconfirmed = UnconfirmedReleases(self._server, self.request_timeout_seconds)
 
     @property
     def has_chosen_database(self) -> bool:
@@ -56,7 +53,7 @@ class PostgreSQLBackend(Backend):
         return self._server.has_chosen_database
 
     def bind_lock(self, name: str) -> PostgreSQLLock:
-        return PostgreSQLLock(self._server, checked_name(name), self._pollers)
+        return PostgreSQLLock(self._server, checked_name(name), self._pollers, self._unconfirmed)
 
     def may_be_awaited(self, claim: Claim) -> bool:
         return _bound(claim).may_be_awaited(claim)
@@ -96,13 +93,17 @@ class PostgreSQLBackend(Backend):
         return responses if exact else _for_heartbeat(responses)
 
     def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+        chunk = holds[:CHUNK]
+        # They share a transaction, which must not both notify and wait for the disk.
+        is_durable = any(_bound(hold).needs_durable_release(hold) for hold in chunk)
+
         def make(hold: Hold, deadline_us: int) -> str:
-            return _bound(hold).release_sql(hold, deadline_us)
+            return _bound(hold).release_sql(hold, deadline_us, is_durable=is_durable)
 
         def read(hold: Hold, value: str, reply: Reply) -> ReleaseResponse:
-            return _bound(hold).read_release_response(value, reply)
+            return _bound(hold).read_release_response(hold, value, reply, is_durable=is_durable)
 
-        responses = self._ask(holds[:CHUNK], make, read, timeout_seconds)
+        responses = self._ask(chunk, make, read, timeout_seconds)
         for response in responses:
             if isinstance(response, Exception):
                 raise response
@@ -174,6 +175,7 @@ class PostgreSQLBackend(Backend):
         maintain_by: Callable[[float], object],
     ) -> None:
         self._server.pool.schedule_trimming_with(maintain_by)
+        self._unconfirmed.schedule_with(maintain_by)
 
     def responded_at(self, server: Hashable) -> float:  # noqa: ARG002
         return self._server.responded_at
@@ -182,14 +184,18 @@ class PostgreSQLBackend(Backend):
         return self._server.pool.was_disconnected()
 
     def maintain(self, now: float) -> float | None:
-        return self._server.pool.trim(now)
+        due_times = (self._server.pool.trim(now), self._unconfirmed.maintain(now))
+        return min([at for at in due_times if at is not None], default=None)
 
     def prepare_to_close(self) -> None:
         self._server.pool.prepare_to_close()
 
     def close(self, timeout_seconds: float) -> None:
-        self._server.pool.close(timeout_seconds)
-        self._server.listening.close(timeout_seconds)
+        deadline = Deadline(timeout_seconds)
+        self._unconfirmed.finish(deadline)
+        self._server.pool.close(deadline.left())
+        self._server.listening.close(deadline.left())
+        self._unconfirmed.wait(deadline)
 
     def forget_connections(self) -> None:
         self._server.pool.forget()

@@ -21,7 +21,8 @@ from fencedlock._backends.postgresql.open_checks import (
     checked_by_test,
     checked_through_any_client,
 )
-from fencedlock._backends.postgresql.server import Reply, Server
+from fencedlock._backends.postgresql.server import WITH_SESSION, Reply, Server
+from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import has_reason, was_sent
 from fencedlock._core.info import Blocker, Detail, Holder, LockInfo, Waiter
@@ -40,6 +41,7 @@ from fencedlock._core.responses import (
 from fencedlock._core.shared_locks import WRITE, Allocation, info_of, refusal
 from fencedlock._core.wording import blocked_by
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.threads import interpreter_ends
 from fencedlock.errors import BackendError
 
 MIN_RECHECK_SECONDS = 0.01
@@ -96,15 +98,19 @@ Pollers = weakref.WeakValueDictionary[str, ClaimState]
 class PostgreSQLLock:
     """One lock. Implements ``BlockableLock``, and is immutable."""
 
-    def __init__(self, server: Server, name: str, pollers: Pollers) -> None:
+    def __init__(
+        self, server: Server, name: str, pollers: Pollers, unconfirmed: UnconfirmedReleases
+    ) -> None:
         self.name: str = name
         self.key: str = key_of(server.namespace, name)
         self.id: LockId = LockId(weakref.ref(server), self.key)
         self._server = server
         self._pollers = pollers
+        self._unconfirmed = unconfirmed
         whole = full_name(server.namespace, name)
         self._key_and_name = f"'{self.key}', {_text('' if whole == self.key else whole)}"
         self._is_durable = server.settings.is_durable
+        self._with_session = WITH_SESSION if self._is_durable else ""
 
     def begin(self) -> ClaimState:
         return ClaimState(checked_by_caller(self.id), checked_through_any_client(self.key))
@@ -158,7 +164,7 @@ class PostgreSQLLock:
             f"{lease_us}, {floor}, {self._is_durable}, "
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
             f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in}, "
-            f"{permit_request})"
+            f"{permit_request}){self._with_session}"
         )
 
     def may_be_awaited(self, claim: Claim) -> bool:
@@ -180,6 +186,7 @@ class PostgreSQLLock:
         if claim.shared is not None:
             claim.shared.saw_limit(int(words.pop()))
         if kind == "granted":
+            self._unconfirmed.committed(reply)  # No other response waits for the disk.
             token, lease_us, abandoned = map(int, words[:3])
             if claim.shared is not None:
                 claim.shared.allot(token, Allocation.read(words[3]))
@@ -251,27 +258,41 @@ class PostgreSQLLock:
     # --- releasing
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
+        is_durable = self.needs_durable_release(hold)
+        request = partial(self.release_sql, hold, is_durable=is_durable)
         try:
-            reply = self._server.ask(partial(self.release_sql, hold), timeout_seconds, attempts)
+            reply = self._server.ask(request, timeout_seconds, attempts)
         except BackendError as error:
             # Only detach() passes its error on to the caller.
             if hold.is_detached or not has_reason(error, "blocked"):
                 raise
             raise refusals.for_heartbeat(error) from None
-        return self.read_release_response(reply.values[0], reply)
+        return self.read_release_response(hold, reply.values[0], reply, is_durable=is_durable)
 
-    def release_sql(self, hold: Hold, deadline_us: int) -> str:
+    def needs_durable_release(self, hold: Hold) -> bool:
+        """Return True if the release promises a lease, or if nobody may be left to confirm it."""
+        return self._is_durable and (bool(hold.successor) or interpreter_ends())
+
+    def release_sql(self, hold: Hold, deadline_us: int, *, is_durable: bool) -> str:
         """Return the call of ``release_v1`` or ``release_shared_v1``."""
+        return f"{self._release_call(hold)}, {is_durable}, {deadline_us}){self._with_session}"
+
+    def _release_call(self, hold: Hold) -> str:
         function = "release_v1" if hold.claim.shared is None else "release_shared_v1"
         succession_us = _us(hold.succession_seconds(now_seconds())) if hold.successor else 0
         return (
             f"SELECT fencedlock.{function}({self._key_and_name}, '{hold.claim_id}', "
             f"{hold.server_token}, {hold.claim.backend_state.deadline_us}, "
-            f"{_text(hold.successor)}, {succession_us}, {self._is_durable}, {deadline_us})"
+            f"{_text(hold.successor)}, {succession_us}"
         )
 
-    def read_release_response(self, value: str, reply: Reply) -> ReleaseResponse:
+    def read_release_response(
+        self, hold: Hold, value: str, reply: Reply, *, is_durable: bool
+    ) -> ReleaseResponse:
         """Parse the value of ``release_v1``, which is a part of this reply."""
+        # Even "lost" needs a confirmation, because an earlier copy may have done the work.
+        if self._is_durable and not is_durable:
+            self._unconfirmed.add(hold, self.key, self._release_call(hold), reply)
         kind, _, detail = value.partition(" ")
         if kind == "lost":
             return NotOurs(ended=int(detail), replayed=reply.is_replayed)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -30,13 +29,22 @@ _READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
 HANDSHAKE_ROUND_TRIPS = 8
 """A handshake that takes longer than this was delayed by something other than distance."""
 
-_CONFIRM = "SELECT fencedlock.confirm_v1()"
+CHUNK = 50
+"""The most operations in one transaction.
 
-CONFIRM_DELAY_SECONDS = 0.001
-"""The pause before a release is confirmed, which lets the waiter that it has woken commit first.
-
-The server flushes its log for one commit at a time, so the waiter would otherwise wait for two.
+Each takes an advisory lock, and the server's table of locks has room for 64 per connection.
 """
+
+WITH_SESSION = (
+    " OPERATOR(pg_catalog.||) pg_catalog.concat("
+    "'\tsession ', pg_catalog.pg_backend_pid(), ' ', pg_catalog.pg_postmaster_start_time())"
+)
+"""Follows the call of an operation, so that the reply has :attr:`Reply.session`.
+
+The start time alone stays the same when the server recovers from the crash of one of its processes.
+"""
+
+_COMMIT = f"SELECT fencedlock.confirm_v1()::pg_catalog.text{WITH_SESSION}"
 
 BLOCKED = "blocked"
 """The value of an operation that was rolled back, because another session had locked its name."""
@@ -52,6 +60,8 @@ class Reply(NamedTuple):
     """The value of each SELECT, without its follow-ups."""
     asked_at: float
     """The local time just before the request was sent."""
+    session: str
+    """Identifies the server process that has run the request. Empty without ``WITH_SESSION``."""
     is_replayed: bool = False
     """True if an earlier copy got no response. The server may have run it, or may still do so."""
 
@@ -127,10 +137,19 @@ class Server:
             BackendError: The host has not confirmed a commit in time.
         """
         if self._hosts.are_several and self.settings.is_durable:
-            self.ask(lambda _deadline_us: _CONFIRM, timeout_seconds, is_urgent=True)
+            self.commit(timeout_seconds, is_urgent=True)
+
+    def commit(self, timeout_seconds: float, *, is_urgent: bool = False) -> Reply:
+        """Wait until all that the server has committed so far is durable."""
+        return self.ask(lambda _deadline_us: _COMMIT, timeout_seconds, is_urgent=is_urgent)
 
     def ask_each(
-        self, calls: Sequence[Statements], timeout_seconds: float, *, is_urgent: bool, latest: float
+        self,
+        calls: Sequence[Statements],
+        timeout_seconds: float,
+        *,
+        is_urgent: bool = False,
+        latest: float = math.inf,
     ) -> Reply:
         """Like :meth:`ask`, for several operations. One that is blocked gets the value BLOCKED."""
 
@@ -236,7 +255,7 @@ class Server:
                 continue
             too_late = [value for value in values if value.startswith("late ")]
             if not too_late:
-                return Reply(self._follow_up(connection, values, loan), asked_at)
+                return self._follow_up(connection, values, loan, asked_at)
             self.time.learn_time(int(too_late[-1].split()[1]), asked_at)
             late += 1
             if late == MAX_LATE:
@@ -245,41 +264,37 @@ class Server:
                 # Earlier statements of the request may have had their effect.
                 raise refusals.no_response(self.settings.target)
 
-    def _follow_up(self, connection: Connection, values: list[str], loan: Loan) -> list[str]:
-        """Do what the operations have left to the client. Return their values without that part.
+    def _follow_up(
+        self, connection: Connection, values: list[str], loan: Loan, asked_at: float
+    ) -> Reply:
+        """Do what the operations have left to the client. Return the rest of their reply.
 
         The top of ``sql/tables.sql`` describes the follow-ups.
         """
         replies = []
         to_notify = []
-        must_confirm = False
+        session = ""
         for value in values:
             reply, *follow_ups = value.split("\t")
             replies.append(reply)
             for follow_up in follow_ups:
-                match follow_up.split():
+                match follow_up.split(maxsplit=1):
                     case ["poll", claim_id]:
                         self.listening.wake(claim_id)
                     case ["notify", claim_id]:
                         to_notify.append(claim_id)
-                    case ["confirm"]:
-                        must_confirm = True
-        if must_confirm:
-            time.sleep(CONFIRM_DELAY_SECONDS)
-            try:
-                connection.query(_CONFIRM, loan.until_on(connection))
-            except StatementError as error:
-                raise refusals.unavailable(self.settings.target, str(error), sent=True) from None
+                    case ["session", identity]:
+                        session = identity
         if to_notify:
             claims = ", ".join([f"'{escaped(claim_id)}'" for claim_id in to_notify])
             sql = (
                 f"{OWN_PATH}SELECT count(fencedlock.notify_v1(w)) "
-                f"FROM fencedlock.waiters AS w WHERE claim IN ({claims})"
+                f"FROM fencedlock.waiters AS w WHERE claim IN ({claims}) AND bell IS NOT NULL"
             )
             # The operation is complete. Without this, a waiter wakes at its next keepalive.
             with suppress(BackendUnavailableError, StatementError):
                 connection.query(sql, loan.until_on(connection))
-        return replies
+        return Reply(replies, asked_at, session)
 
     def _install(self, connection: Connection) -> BackendError | None:
         """Create the tables and functions. Return the error if the server refuses."""

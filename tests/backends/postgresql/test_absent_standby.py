@@ -70,9 +70,14 @@ def test_a_commit_that_has_stopped_waiting_does_not_count(
             future = thread.submit(call)
             end_all_waits(server, function, future)
             assert isinstance(future.exception(), fencedlock.BackendUnavailableError), call
-        for name, keep in (("keep", 60), ("release", 0)):
-            end_all_waits(server, function, thread.submit(locks[name].release, keep=keep))
-            assert f"the release of lock {name!r} was not confirmed" in caplog.text
+        end_all_waits(server, function, thread.submit(locks["keep"].release, keep=60))
+        assert "the release of lock 'keep' was not confirmed" in caplog.text
+        caplog.set_level("DEBUG", "fencedlock")
+        end_all_waits(server, function, thread.submit(locks["release"].release))
+        attempts = partial(eventually, lambda: caplog.text.count("may not be durable yet") >= 2)
+        future = thread.submit(attempts)
+        end_all_waits(server, function, future)
+        assert future.result()
     require_standby(server, "")
     locks["renew"].release()
 

@@ -52,7 +52,7 @@ def test_a_crash_loses_no_grant_renewal_or_release(
     server.stop_background_writes()
     lock.release()
     crash(server)
-    assert is_free(client, "x")
+    eventually(lambda: is_free(client, "x"))
 
 
 def test_a_hand_off_is_as_durable_as_its_waiter_wants(
@@ -89,7 +89,7 @@ def test_a_release_that_wakes_a_waiter_survives_a_crash(
         server.stop_background_writes()
     crash(server)
     waiter.kill()
-    assert not holder.inspect("x").locked
+    eventually(lambda: not holder.inspect("x").locked)
 
 
 @pytest.mark.parametrize("grants_since", [0, 1])

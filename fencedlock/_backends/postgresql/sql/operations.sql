@@ -162,9 +162,9 @@ BEGIN
         END IF;
     END IF;
     l := fencedlock.load_v1(p_key, now_us);
-    -- An earlier copy of this request may have done the work, without becoming durable.
+    -- An earlier copy of this request may have done the work, but no flush and no notification.
+    PERFORM fencedlock.confirm_v1() WHERE p_is_durable AND l.claim IS DISTINCT FROM p_claim;
     IF l.claim = p_successor AND l.token = p_token THEN
-        PERFORM fencedlock.confirm_v1() WHERE p_is_durable;
         RETURN 'released';
     END IF;
     IF p_tombstone_us >= now_us THEN
@@ -178,8 +178,7 @@ BEGIN
             WHEN l.claim IS NULL THEN l.token
             ELSE l.token - 1
         END;
-        PERFORM fencedlock.confirm_v1() WHERE p_is_durable AND ended >= p_token;  -- as above
-        RETURN 'lost ' || ended;
+        RETURN concat_ws(chr(9), 'lost ' || ended, fencedlock.offer_v1(l, p_is_durable));
     END IF;
     -- A client also sends a release with a tombstone for a hold that it knows to be lost.
     IF l.until_us <= now_us AND (p_tombstone_us > 0 OR p_successor IS NOT NULL) THEN
@@ -222,10 +221,10 @@ BEGIN
         PERFORM fencedlock.save_v1(l);
     END IF;
     IF h.state IS DISTINCT FROM 'held' THEN
-        -- An earlier copy of this request may have done the work, without becoming durable.
+        PERFORM fencedlock.confirm_v1() WHERE p_is_durable;  -- as in release_v1
         ended := CASE WHEN l.token >= p_grant THEN nullif(p_grant, l.lost_grant) END;
-        PERFORM fencedlock.confirm_v1() WHERE p_is_durable AND ended IS NOT NULL;
-        RETURN CASE WHEN h.state = 'delayed' THEN 'released' ELSE 'lost ' || coalesce(ended, 0) END;
+        reply := CASE h.state WHEN 'delayed' THEN 'released' ELSE 'lost ' || coalesce(ended, 0) END;
+        RETURN concat_ws(chr(9), reply, fencedlock.offer_v1(l, p_is_durable));
     END IF;
     IF p_successor IS NOT NULL AND NOT is_lost THEN
         h.state := 'delayed';
@@ -296,10 +295,9 @@ BEGIN
         l := fencedlock.record_ending_v1(l, h, true);
         RETURN concat_ws(chr(9), 'done', fencedlock.free_shared_v1(l, h, p_is_durable));
     END IF;
-    -- An earlier copy of this request may have done the work, without becoming durable.
-    PERFORM fencedlock.confirm_v1()
+    PERFORM fencedlock.confirm_v1()  -- as in release_v1
     WHERE p_is_durable AND l.claim IS NULL AND (l.token = p_grant OR l.kind <> 'lock');
-    RETURN 'lost';
+    RETURN concat_ws(chr(9), 'lost', fencedlock.offer_v1(l, p_is_durable));
 END $$;
 
 -- Terminates the sessions that block a lock with this token. They end a moment later.

@@ -13,11 +13,8 @@ LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     ignored text;
 BEGIN
-    IF w.bell IS NOT NULL THEN
-        ignored := set_config('fencedlock.commit', 'notifies', true);
-        ignored := set_config('synchronous_commit', 'off', true);
-        ignored := pg_notify('fencedlock_' || w.bell, w.claim)::text;
-    END IF;
+    ignored := set_config('synchronous_commit', 'off', true);
+    ignored := pg_notify('fencedlock_' || w.bell, w.claim)::text;
 END $$;
 
 -- Removes a waiter. Like save_v1, this does not wait if somebody else has locked the row.
@@ -179,19 +176,19 @@ DECLARE
 BEGIN
     IF l.queue_from IS NOT NULL THEN
         FOR w IN SELECT * FROM fencedlock.to_wake_v1(l) LOOP
-            PERFORM fencedlock.notify_v1(w);
             IF w.bell IS NULL THEN
                 follow_ups := concat_ws(chr(9), follow_ups, 'poll ' || w.claim);
+            ELSIF p_is_durable THEN
+                follow_ups := concat_ws(chr(9), follow_ups, 'notify ' || w.claim);
+            ELSE
+                PERFORM fencedlock.notify_v1(w);
             END IF;
         END LOOP;
-        IF FOUND THEN
-            RETURN concat_ws(chr(9), follow_ups, CASE WHEN p_is_durable THEN 'confirm' END);
-        END IF;
     END IF;
     IF p_is_durable THEN
         PERFORM fencedlock.make_durable_v1();
     END IF;
-    RETURN NULL;
+    RETURN follow_ups;
 END $$;
 
 -- Returns how long a waiter that gets no notification sleeps. The first waiter polls often, unless

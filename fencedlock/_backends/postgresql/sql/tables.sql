@@ -13,10 +13,9 @@
 -- own request. A notification just tells it to ask.
 --
 -- A transaction that notifies holds one lock of the whole server until its commit has ended, so it
--- must never wait for the disk or a standby. An operation that needs both does one of the two, and
--- leaves the other to its client. It appends these follow-ups to its reply, each after a tab:
+-- must never wait for the disk or a standby. A durable operation therefore leaves its notifications
+-- to its client. An operation appends these follow-ups to its reply, each after a tab:
 --
---     confirm         call confirm_v1, which makes the operation durable
 --     notify <claim>  call notify_v1 for this waiter
 --     poll <claim>    this waiter gets no notifications: wake it if it is in your own process
 

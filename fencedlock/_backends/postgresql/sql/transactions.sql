@@ -53,16 +53,12 @@ EXCEPTION WHEN lock_not_available THEN
     RETURN 'blocked';
 END $$;
 
--- Makes this transaction wait for the disk, and for the server's synchronous standbys. If it has
--- notified, the follow-up 'confirm' of that operation does the waiting instead.
+-- Makes this transaction wait for the disk, and for the server's synchronous standbys.
 CREATE OR REPLACE FUNCTION fencedlock.make_durable_v1() RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     ignored text;
 BEGIN
-    IF current_setting('fencedlock.commit', true) = 'notifies' THEN
-        RETURN;
-    END IF;
     ignored := set_config('fencedlock.commit', 'durable', true);
     -- If the wait for a standby is cancelled, the commit succeeds, and only a warning tells.
     ignored := set_config('client_min_messages', 'warning', true);

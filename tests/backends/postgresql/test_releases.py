@@ -1,0 +1,352 @@
+"""A release does not wait for the disk. Its client confirms it later, or repeats it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from typing import Any
+
+import psutil
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock._backends.postgresql import unconfirmed
+from tests.backends.postgresql.databases import (
+    Database,
+    NewPostgreSQL,
+    require_standby,
+    url_of,
+)
+from tests.backends.postgresql.test_durability import QUIET, crash
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect
+from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
+from tests.support.programs import ROOT
+from tests.support.proxy import HOLD, LOSE_REPLY
+from tests.support.waiting import eventually, reaches
+
+PATIENT = {"ttl": 3600, "socket_timeout": 60}
+NAMES = {"lock", "permit", "reader", "writer"}
+
+
+def one_of_each(client: fencedlock.Client) -> list[Any]:
+    return [
+        client.FairLock("lock"),
+        client.Semaphore("permit", 1).permit(),
+        client.RWLock("reader").read,
+        client.RWLock("writer").write,
+    ]
+
+
+@contextmanager
+def holding_all(client: fencedlock.Client) -> Iterator[None]:
+    lock, permit, reader, writer = one_of_each(client)
+    with lock, permit, reader, writer:
+        yield
+
+
+def held(server: Any) -> set[str]:
+    rows = server.sql(
+        "SELECT key FROM fencedlock.locks WHERE claim IS NOT NULL"
+        " UNION SELECT key FROM fencedlock.holders"
+    )
+    return {key.partition("/")[2] for (key,) in rows}
+
+
+def pending(client: fencedlock.Client) -> int:
+    backend: Any = client._state.backend
+    return len(backend._unconfirmed)
+
+
+def assert_released(client: fencedlock.Client) -> None:
+    for lock in [*one_of_each(client), client.RWLock("reader").write]:
+        with lock.within(60):
+            assert not lock.abandoned
+
+
+@pytest.fixture
+def resume(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Keeps the heartbeat's attempts to confirm releases from running, until it is called."""
+    real = unconfirmed.run_in_background  # type: ignore[attr-defined]
+    monkeypatch.setattr(unconfirmed, "run_in_background", lambda *_: None)
+    return lambda: monkeypatch.setattr(unconfirmed, "run_in_background", real)
+
+
+# --- without faults
+
+
+@pytest.mark.usefixtures("resume")
+def test_the_next_grant_confirms_a_release(database: Database, connect: Connect) -> None:
+    client = connect(database.url(), **PATIENT)
+    for lock in one_of_each(client):
+        visit(lock)
+        assert pending(client) == 1
+    with connect(database.url(), **PATIENT).RLock("busy"):
+        assert not client.RLock("busy").acquire(timeout=0.05)
+    assert pending(client) == 1
+
+
+def test_without_durability_no_release_is_confirmed(database: Database, connect: Connect) -> None:
+    client = connect(database.url(durable="false"))
+    visit(client.RLock("x"))
+    assert not pending(client)
+
+
+def test_one_request_confirms_many_releases(
+    postgresql: PostgreSQLLockServer, connect: Connect, name: str, resume: Callable[[], None]
+) -> None:
+    with closing(postgresql.proxy()) as link:
+        client = connect(link.url, **PATIENT)
+        locks = [client.Lock(f"{name}/{number}") for number in range(60)]
+        for lock in locks:
+            lock.acquire()
+        for lock in locks:
+            lock.release()
+        link.requests.clear()
+        resume()
+        eventually(lambda: not pending(client))
+        assert len(list(filter(link.is_operation, link.requests))) == 1
+
+
+@pytest.mark.usefixtures("resume")
+def test_a_grant_does_not_confirm_a_later_release(
+    database: Database, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another thread can use the connection before the claimant has looked at its response."""
+    client = connect(database.url(), **PATIENT)
+    first = client.Lock("first")
+    first.acquire()
+    committed = unconfirmed.UnconfirmedReleases.committed
+
+    def release_first(*arguments: Any) -> None:
+        monkeypatch.setattr(unconfirmed.UnconfirmedReleases, "committed", committed)
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(first.release).result()
+        committed(*arguments)
+
+    monkeypatch.setattr(unconfirmed.UnconfirmedReleases, "committed", release_first)
+    with client.Lock("second"):
+        assert pending(client) == 1
+
+
+def test_a_repeated_release_leaves_the_next_holder_alone(
+    database: Database,
+    connect: Connect,
+    resume: Callable[[], None],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    client = connect(database.url(), **PATIENT)
+    rows = (
+        "SELECT l::text FROM fencedlock.locks AS l"
+        " UNION SELECT h::text FROM fencedlock.holders AS h ORDER BY 1"
+    )
+    with holding_all(client):
+        sessions = database.sessions()
+    database.sql("SELECT pg_terminate_backend(pid) FROM unnest(%s::int[]) AS pid", [sessions])
+    eventually(lambda: not database.sessions())
+    with holding_all(connect(database.url(), **PATIENT)):
+        before = database.sql(rows)
+        assert pending(client) == len(NAMES)
+        resume()
+        eventually(lambda: not pending(client))
+        assert database.sql(rows) == before
+    assert_released(client)
+    assert not caplog.text
+
+
+def test_a_confirmation_that_hangs_does_not_delay_renewals(
+    postgresql: PostgreSQLLockServer, connect: Connect, name: str
+) -> None:
+    with closing(postgresql.proxy()) as link:
+        link.rule = lambda request: HOLD if link.is_call(request, "confirm") else None
+        client = connect(link.url, **PATIENT)
+        with client.RLock(name, ttl=4) as token:
+            visit(client.RLock(f"{name}/other"))
+            link.wait_for(lambda: bool(link.held))
+            link.requests.clear()
+            link.wait_for(lambda: any(link.is_call(each, "renew") for each in link.requests), 20)
+            assert connect(postgresql.url).inspect(name).token == int(token)
+            assert len(link.held) == 1
+            link.rule = lambda _request: None
+            link.cut()
+        client.close()
+
+
+# --- crashes and failovers
+
+
+def crash_one_process(server: PostgreSQLLockServer) -> None:
+    """Make the server recover from a crash while its postmaster, and its start time, stay."""
+    import psycopg
+
+    def writer() -> int:
+        with suppress(psycopg.OperationalError, IndexError):
+            query = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'"
+            return int(server.sql(query)[0][0])
+        return 0
+
+    old = eventually(writer)
+    os.kill(old, signal.SIGKILL)
+    eventually(lambda: not psutil.pid_exists(old) and writer())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [crash, crash_one_process])
+@pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
+def test_a_release_that_a_crash_has_undone_is_repeated(
+    kind: str,
+    fault: Callable[[PostgreSQLLockServer], None],
+    own_server: Callable[..., Any],
+    connect: Connect,
+    resume: Callable[[], None],
+) -> None:
+    server = own_server(any_postgresql() if kind == "direct" else kind, **QUIET)
+    client = connect(server.url, **PATIENT)
+    with holding_all(client):
+        server.direct.stop_background_writes()
+    fault(server.direct)
+    visit(client.RLock("other"))  # This grant must not count as a confirmation.
+    assert held(server) == NAMES
+    resume()
+    assert_released(client)
+    eventually(lambda: not pending(client))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["crash", "failover"])
+def test_an_undone_release_is_repeated_within_two_seconds(
+    fault: str, start: NewPostgreSQL, connect: Connect, resume: Callable[[], None]
+) -> None:
+    old = start(**QUIET)
+    new = old.standby() if fault == "failover" else old
+    if new is not old:
+        require_standby(old)
+    with closing(old.proxy()) as link:  # the address that follows the primary
+        client = connect(link.url, **PATIENT)
+        with holding_all(client):
+            old.stop_background_writes()
+        old.kill()
+        link.switch(1)
+        resume()
+        if new is old:
+            new.start()
+        else:
+            new.promote()
+        assert held(new) == NAMES
+        link.switch(new.port)
+        began_at = time.monotonic()
+        eventually(lambda: not held(new))
+        assert time.monotonic() - began_at < 2
+        assert_released(connect(new.url))
+        client.close()
+
+
+@pytest.mark.slow
+def test_a_release_on_an_old_primary_is_repeated_on_the_new_one(
+    start: NewPostgreSQL, connect: Connect
+) -> None:
+    old = start()
+    new = old.standby()
+    require_standby(old)
+    with holding_all(connect(url_of(old, new), ttl=3600, socket_timeout=1)):
+        new.promote()
+    assert_released(connect(new.url))
+
+
+@pytest.mark.slow
+def test_the_release_of_a_task_is_repeated_after_its_loop_has_ended(
+    start: NewPostgreSQL, connect: Connect, resume: Callable[[], None]
+) -> None:
+    server = start(**QUIET)
+    client = connect(server.url, **PATIENT)
+
+    async def work() -> None:
+        async with fencedlock.asyncio.RLock("lock", client=client):
+            server.stop_background_writes()
+
+    asyncio.run(work())
+    crash(server)
+    assert held(server) == {"lock"}
+    resume()
+    assert_released(client)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("resume")
+def test_closing_repeats_a_release_whose_retry_found_the_work_done(
+    start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start(**QUIET)
+    with closing(server.proxy()) as link:
+        client = connect(link.url, ttl=3600, socket_timeout=1)
+        fates = iter([LOSE_REPLY])
+        with client.RLock("lock"):
+            server.stop_background_writes()
+            link.rule = lambda sent: next(fates, None) if link.is_call(sent, "release") else None
+        crash(server)
+        assert held(server) == {"lock"}
+        eventually(lambda: reaches(client))
+        server.stop_background_writes()
+        client.close()
+    crash(server)
+    assert not held(server)
+
+
+@pytest.mark.slow
+def test_a_release_is_forgotten_when_its_lease_would_have_ended(
+    start: NewPostgreSQL, connect: Connect, resume: Callable[[], None]
+) -> None:
+    server = start()
+    client = connect(server.url, ttl=2)
+    visit(client.RLock("x"))
+    server.kill()
+    assert pending(client)
+    resume()
+    eventually(lambda: not pending(client))
+
+
+ENDINGS = {
+    "released": "use()",
+    "held": "lock.acquire()",
+    "exit handler": "last.append(use)",
+    "forked child": "use(); child = fork.Process(target=use); child.start(); child.join()\n"
+    "os._exit(child.exitcode)",
+}
+
+PROGRAM = """
+import atexit, multiprocessing, os, sys
+
+last = []
+atexit.register(lambda: [each() for each in last])  # runs after the handlers of fencedlock
+
+import fencedlock
+
+fork = multiprocessing.get_context("fork")
+lock = fencedlock.connect(sys.argv[1], ttl=3600).RLock("lock")
+
+def use():
+    with lock:
+        pass
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_the_releases_of_a_process_are_durable_when_it_has_exited(
+    ending: str, start: NewPostgreSQL, connect: Connect
+) -> None:
+    server = start(**QUIET)
+    connect(server.url).ping()
+    server.stop_background_writes()
+    command = [sys.executable, "-c", PROGRAM + ENDINGS[ending], server.url]
+    subprocess.run(command, check=True, cwd=ROOT)
+    crash(server)
+    assert server.sql("SELECT claim FROM fencedlock.locks") == [(None,)]
