@@ -20,6 +20,9 @@ LEASE_SECONDS = 600.0
 PATIENCE_SECONDS = 60.0
 """How long a bystander waits for servers that have no fault."""
 
+REPEAT_SECONDS = 2.0
+"""How soon a client repeats a release that the server has undone."""
+
 
 class Bystander:
     """A client with locks that nobody else wants."""
@@ -33,6 +36,8 @@ class Bystander:
             socket_timeout=target.socket_timeout_seconds,
         )
         self._held: dict[str, fencedlock.Lock] = {}
+        self._has_released_spare = False
+        self._repeat_seconds = REPEAT_SECONDS + target.bounds.slack_seconds
 
     def close(self) -> None:
         self._client.close()
@@ -45,16 +50,27 @@ class Bystander:
                 self._held[name] = lock
         return name in self._held
 
+    def release_spare(self) -> None:
+        """Release the lock that it has taken for this purpose."""
+        self._held.pop("spare").release()
+        self._has_released_spare = True
+
     def lost(self) -> list[str]:
-        """Return the names of the locks that it has acquired, and that the server does not know."""
-        return [name for name, lock in self._held.items() if not _can_renew(lock)]
+        """Return those of its locks and releases that the server does not know."""
+        lost = [f"the lock {name}" for name, lock in self._held.items() if not _can_renew(lock)]
+        if self._has_released_spare:
+            is_free = self.take("spare", self._repeat_seconds)
+            if not is_free or self._held["spare"].abandoned:
+                lost.append("the release of spare")
+        return lost
 
 
 @contextmanager
 def bystander_of(target: Target) -> Iterator[Bystander]:
     """Yield a bystander that already holds a lock, and so is connected to the primary."""
     with closing(Bystander(target)) as bystander:
-        assert bystander.take("early"), "the servers grant no lock before the fault"
+        for name in ("spare", "early"):
+            assert bystander.take(name), "the servers grant no lock before the fault"
         yield bystander
 
 

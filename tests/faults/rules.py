@@ -45,6 +45,10 @@ FAILOVERS = (*DEPOSING, "kill-primary", "cancel-commits")
 """The names of all failovers of PostgreSQL. They are reviving only if they break exclusion."""
 
 
+CRASHES = (*FAILOVERS, "restart-server", "crash-after-grant", "crash-behind-pooler")
+"""The names of faults in which PostgreSQL may undo a release that it has answered."""
+
+
 MAX_SESSIONS = 8
 """The most server processes of PostgreSQL for one client: up to five connections, and a few that it
 has given up and that have not ended yet.
@@ -72,6 +76,8 @@ class Bounds:
     """The greatest step of a server's clock. Leases may be longer by this much."""
     round_trip_seconds: float = 0.0
     """The longest round trip of a run with slow links, otherwise 0."""
+    may_undo_releases: bool = False
+    """True if a release does not wait for the disk. The bystanders check that it is repeated."""
 
     @property
     def settle_seconds(self) -> float:
@@ -161,6 +167,7 @@ def counts(history: History, bounds: Bounds) -> Found:
     that lags behind does not know of the last grants and releases when it takes over.
     """
     steps = _reviving(history)
+    crashes = Windows(fault for fault in history.faults if fault.name in CRASHES)
     # Servers that have forgotten a hold take it back with tokens of their own, until they agree.
     forgetting = Windows(fault for fault in history.faults if fault.name == "wipe-some")
     hitting = _hitting(history)
@@ -196,7 +203,9 @@ def counts(history: History, bounds: Bounds) -> Found:
                 f"{sorted(hold.depths)} were asked for"
             )
         release = released.get(hold.claim)
-        if release is not None and release.returned < look.invoked:
+        if release is None or release.returned >= look.invoked:
+            continue
+        if not (bounds.may_undo_releases and crashes.meet(release.invoked, look.returned)):
             yield f"{_said(hold)} is the owner at {look.invoked:.6f}, after its {_did(release)}"
 
 
@@ -649,7 +658,7 @@ def durability(history: History, bounds: Bounds) -> Found:
     for event in history.notes:
         if event.what == "crash":
             for name in event.data["lost"]:
-                yield f"the crash before {event.at:.6f} has lost the lock {name}"
+                yield f"the crash before {event.at:.6f} has lost {name}"
 
 
 def failovers(history: History, bounds: Bounds) -> Found:
@@ -662,7 +671,7 @@ def failovers(history: History, bounds: Bounds) -> Found:
         if not event.data["has_found_primary"]:
             yield f"a client has not found the new primary by {event.at:.6f}"
         for name in event.data["lost"]:
-            yield f"the failover before {event.at:.6f} has lost the lock {name}"
+            yield f"the failover before {event.at:.6f} has lost {name}"
 
 
 def sessions(history: History, bounds: Bounds) -> Found:

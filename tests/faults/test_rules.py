@@ -408,6 +408,18 @@ def test_only_an_old_primary_or_an_asynchronous_standby_may_show_a_released_hold
     assert ("counts" not in broken(story.history())) is excused
 
 
+@pytest.mark.parametrize(
+    ("name", "begun", "excused"),
+    [("kill-primary", 3.5, True), ("kill-primary", 2, False), ("kill-pooler", 3.5, False)],
+)
+def test_only_a_later_crash_may_undo_a_release(name: str, begun: float, excused: bool) -> None:
+    story = Story()
+    tells_counts_of_a_hold_that_was_released(story)
+    story.fault(name, begun, begun + 0.5, "*")
+    bounds = replace(BOUNDS, may_undo_releases=True)
+    assert ("counts" not in broken(story.history(), bounds)) is excused
+
+
 def test_a_copy_comes_in_time_again_only_after_a_step_of_the_server_s_clock() -> None:
     for name, healed, excused in [
         ("step-server-clock", 4, True),

@@ -61,6 +61,7 @@ def crash_after_grant(run: Run, rng: random.Random) -> Deed:
             with _requests_held_back(run):
                 server.stop_background_writes()
                 assert bystander.take("late"), "the server grants no lock"
+                bystander.release_spare()
                 server.kill()
             yield ()
         finally:
@@ -132,7 +133,7 @@ class PostgreSQLTarget(Target):
         own.mkdir()
         self._server = self._make_server(own)
         self.members = [self._server]
-        self.bounds = Bounds(self.lease_seconds)
+        self.bounds = Bounds(self.lease_seconds, may_undo_releases=True)
 
     @property
     def server(self) -> PostgreSQLLockServer | PgBouncerServer:

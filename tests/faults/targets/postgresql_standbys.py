@@ -156,7 +156,11 @@ def _maybe_let_standby_lag(run: Run, rng: random.Random, bystander: Bystander) -
 
 
 def _take_late_lock(run: Run, bystander: Bystander) -> None:
-    """Ask for a lock that the standby can't confirm. If it is granted, the failover loses it."""
+    """Ask for a lock that the standby can't confirm. If it is granted, the failover loses it.
+
+    The failover also undoes the release, which the bystander then has to repeat.
+    """
+    bystander.release_spare()
     bystander.take("late", run.target.socket_timeout_seconds)
 
 
@@ -186,7 +190,7 @@ class StandbysTarget(PostgreSQLTarget):
             folder, programs or any_postgresql(), is_synchronous=self.is_synchronous
         )
         self.members = self.chain.servers
-        self.bounds = Bounds(self.lease_seconds)
+        self.bounds = Bounds(self.lease_seconds, may_undo_releases=True)
 
     @property
     def server(self) -> PostgreSQLLockServer:
