@@ -27,6 +27,10 @@ PROMISES = {
         "contract/test_fairness.py::test_a_killed_holder_delays_by_its_remaining_lease",
         "contract/test_takeover.py",
     ],
+    "Released locks become free": [
+        "backends/postgresql/test_releases.py::test_the_next_grant_confirms_a_release",
+        "backends/postgresql/test_releases.py::test_one_request_confirms_many_releases",
+    ],
     "Kept and detached locks end on time": ["contract/test_keep.py", "contract/test_detach.py"],
     "Safe retries": ["contract/test_packets.py"],
     "Order of arrival": ["contract/test_fairness.py"],
