@@ -486,7 +486,10 @@ class Claim:
         if isinstance(response, tuple):
             self.granted(response)
         elif isinstance(response, Waiting):
+            alive_before = self.alive_until
             self.waiting(response)
+            if self.alive_until == alive_before:  # An outdated response must not postpone a poll.
+                self.recheck_at = min(self.recheck_at, recheck_before)
         elif isinstance(response, (Gone, Exception)):
             self.must_poll = True
         return self.must_poll or self.grant is not None or self.recheck_at < recheck_before

@@ -29,7 +29,6 @@ from fencedlock._platform.clock import Deadline
 from fencedlock.testing import lose
 from tests.support.fixture_types import Connect, NewServer
 from tests.support.interrupts import TimeLimit
-from tests.support.postgresql_servers import PgBouncerServer
 from tests.support.proxy import HOLD
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free
@@ -57,10 +56,6 @@ def make(kind: str, name: str, client: Client) -> Any:
 def test_only_the_members_wait_at_the_server_and_all_are_served_in_order(
     cls: str, client: Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
-    if isinstance(backend, PgBouncerServer):
-        # A waiter whose poll is a second late is skipped. The polls of 64 tasks are sent in turn,
-        # which takes that long on a busy machine.
-        client._state.backend.waiters_per_queue = 8
     count, served = members_of(client) + 30, []
     lock, observer = make(cls, name, client), connect(backend.url)
 

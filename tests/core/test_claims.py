@@ -21,6 +21,14 @@ def waits(claim: Claim, at: float, issued: int) -> None:
     claim.waiting(Waiting(at, issued, at + 1))
 
 
+def test_the_late_response_to_a_keepalive_does_not_postpone_a_poll(claim: Claim) -> None:
+    claim.waiting(Waiting(11.0, 0, recheck_at=12.0))
+    claim.keepalive_answered(Waiting(10.0, 0, recheck_at=50.0))
+    assert claim.recheck_at == 12.0
+    claim.keepalive_answered(Waiting(11.5, 0, recheck_at=50.0))
+    assert claim.recheck_at == 50.0
+
+
 class TestMessagesOfGrants:
     def test_one_that_comes_in_time_is_the_grant_until_the_server_forgets_the_waiter(
         self, claim: Claim

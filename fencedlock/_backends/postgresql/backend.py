@@ -15,7 +15,8 @@ from fencedlock._backends.contact import Contact
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
 from fencedlock._backends.postgresql.keys import full_name
-from fencedlock._backends.postgresql.lock import Pollers, PostgreSQLLock
+from fencedlock._backends.postgresql.lock import PostgreSQLLock
+from fencedlock._backends.postgresql.polling import Pollers
 from fencedlock._backends.postgresql.refusals import blocked, for_heartbeat
 from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server
 from fencedlock._backends.postgresql.settings import Settings
@@ -44,7 +45,7 @@ class PostgreSQLBackend(Backend):
         self.lock_delay_seconds: float = settings.lock_delay_seconds
         self.max_lease_seconds: float = math.inf
         self._server = Server(own, settings, contact)
-        self._pollers = Pollers()
+        self._pollers = Pollers(self._server.listening.wake)
         self._unconfirmed = UnconfirmedReleases(self._server, self.request_timeout_seconds)
 
     @property
@@ -64,7 +65,7 @@ class PostgreSQLBackend(Backend):
         self, claims: Sequence[Claim], timeout_seconds: float
     ) -> list[ClaimResponse | Exception]:
         def make(claim: Claim, deadline_us: int) -> str:
-            return _bound(claim).acquire_sql(claim, "stay", deadline_us)
+            return _bound(claim).keepalive_sql(claim, deadline_us)
 
         def read(claim: Claim, value: str, reply: Reply) -> ClaimResponse:
             return _bound(claim).read_claim_response(claim, value, reply)

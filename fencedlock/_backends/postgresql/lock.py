@@ -21,6 +21,7 @@ from fencedlock._backends.postgresql.open_checks import (
     checked_by_test,
     checked_through_any_client,
 )
+from fencedlock._backends.postgresql.polling import Poller, Pollers
 from fencedlock._backends.postgresql.server import WITH_SESSION, Reply, Server
 from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._core.claims import Claim, Hold
@@ -53,9 +54,6 @@ BLOCKED_RECHECK_SECONDS = 0.25
 TERMINATION_POLL_SECONDS = 0.01
 """The interval at which a client checks whether the sessions that it has terminated are gone."""
 
-POLL_US_PER_LOCK = 2000
-"""Each lock that a client polls lengthens all its intervals, which limits the total rate."""
-
 _EXCLUSIVE = "'lock', -1, 0, NULL, 0"
 """The last arguments of ``acquire_v1``. The server would parse their defaults for each call."""
 
@@ -63,7 +61,7 @@ Mode = Literal["try", "join", "stay", "attach"]
 
 
 class ClaimState:
-    """The deadline of a claim's unanswered requests.
+    """The deadline of a claim's unanswered requests, and how the claim waits.
 
     There is no mutex, because one thread at a time sends the requests that change the deadline.
     """
@@ -71,7 +69,8 @@ class ClaimState:
     deadline_us: int = 0
     """The server time after which all unanswered requests are late, or 0 if there are none."""
 
-    def __init__(self, checked_in: int, read_in: int) -> None:
+    def __init__(self, checked_in: int, read_in: int, poller: Poller) -> None:
+        self.poller: Poller = poller
         self.checked_in: int = checked_in
         """A transaction of the claimant that has checked an earlier token of the lock, or 0."""
         self.read_in: int = read_in
@@ -89,10 +88,6 @@ class ClaimState:
     def settled(self, earlier_us: int) -> None:
         """Record that only the requests of earlier calls, with this deadline, may still arrive."""
         self.deadline_us = earlier_us
-
-
-Pollers = weakref.WeakValueDictionary[str, ClaimState]
-"""A claim that polls, for each key of a client that has one. An entry ends with its claim."""
 
 
 class PostgreSQLLock:
@@ -113,7 +108,8 @@ class PostgreSQLLock:
         self._with_session = WITH_SESSION if self._is_durable else ""
 
     def begin(self) -> ClaimState:
-        return ClaimState(checked_by_caller(self.id), checked_through_any_client(self.key))
+        poller = Poller(self._pollers)
+        return ClaimState(checked_by_caller(self.id), checked_through_any_client(self.key), poller)
 
     # --- acquiring
 
@@ -122,7 +118,7 @@ class PostgreSQLLock:
         earlier_us = state.deadline_us
         if claim.closed:
             return Gone()
-        request = partial(self.acquire_sql, claim, _mode_of(claim, join))
+        request = partial(self._acquire_sql, claim, _mode_of(claim, join))
         try:
             reply = self._server.ask(request, timeout_seconds)
         except BackendError as error:
@@ -138,7 +134,16 @@ class PostgreSQLLock:
             self._server.check_primary(timeout_seconds)  # An old primary may not know the secret.
         return response
 
-    def acquire_sql(self, claim: Claim, mode: Mode, deadline_us: int) -> str:
+    def keepalive_sql(self, claim: Claim, deadline_us: int) -> str:
+        """Return the call that keeps a waiter's place."""
+        return self._acquire_sql(claim, "stay", deadline_us, polls=not self._is_polled_for(claim))
+
+    def _is_polled_for(self, claim: Claim) -> bool:
+        """Return True if the claim can't enter before another waiter of its client that polls."""
+        state: ClaimState = claim.backend_state
+        return state.poller.is_behind_another(claim) and not self.may_be_awaited(claim)
+
+    def _acquire_sql(self, claim: Claim, mode: Mode, deadline_us: int, polls: bool = True) -> str:
         """Return the call of ``acquire_v1``."""
         server = self._server
         if mode != "stay":
@@ -150,7 +155,9 @@ class PostgreSQLLock:
         floor = server.floors.of(self.name, _us(now_seconds()))
         lease_us = _us(claim.lease_seconds) + _us(server.lock_delay_seconds)
         bell = None if mode == "try" else server.listening.use_bell()
+        claim.backend_state.poller.sending(has_bell=bell is not None)
         checked_in = self._checked_in(claim)
+        min_poll_us = _us(self._pollers.min_interval_seconds()) if polls else "NULL"
         permit_request = _EXCLUSIVE
         if claim.shared is not None:
             permits, limit, sponsor = claim.shared.request
@@ -163,7 +170,7 @@ class PostgreSQLLock:
             f"'{escaped(claim.owner.holder)}', '{mode}', {_text(claim.detached)}, "
             f"{lease_us}, {floor}, {self._is_durable}, "
             f"{_us(claim.waiter_ttl_seconds)}, {'NULL' if bell is None else bell}, "
-            f"{len(self._pollers) * POLL_US_PER_LOCK}, {deadline_us}, {checked_in}, "
+            f"{min_poll_us}, {deadline_us}, {checked_in}, "
             f"{permit_request}){self._with_session}"
         )
 
@@ -185,6 +192,8 @@ class PostgreSQLLock:
         server.time.learn_time(int(now_us), asked_at)
         if claim.shared is not None:
             claim.shared.saw_limit(int(words.pop()))
+        if kind in ("granted", "gone"):
+            claim.backend_state.poller.end(claim)
         if kind == "granted":
             self._unconfirmed.committed(reply)  # No other response waits for the disk.
             token, lease_us, abandoned = map(int, words[:3])
@@ -200,15 +209,25 @@ class PostgreSQLLock:
             raise refusal(self.name, claim.kind, words[0])
         if kind == "upgrade":
             raise refusals.of_upgrade(self.name)
-        server.listening.resume()
-        left_us, poll_us = map(int, words[:2])
-        owner = "".join(words[2:])
+        return self._waiting_response(claim, words, asked_at)
+
+    def _waiting_response(self, claim: Claim, words: list[str], asked_at: float) -> Waiting:
+        """Parse the rest of the reply ``waiting``, and decide when the claim polls."""
+        self._server.listening.resume()
+        left_us, poll_us, ticket = map(int, words[:3])
+        owner = "".join(words[3:])
         now = now_seconds()
         held_until = now + max(left_us / 1e6, MIN_RECHECK_SECONDS) if owner else 0.0
         recheck_at = held_until or math.inf
+        poller: Poller = claim.backend_state.poller
         if poll_us:
-            self._pollers[self.key] = claim.backend_state
+            self._pollers.record_round_trip(now - asked_at)
+            poller.stay(claim, ticket)
             recheck_at = min(recheck_at, now + poll_us / 1e6)
+        else:
+            poller.leave(claim)
+        if self._is_polled_for(claim):
+            recheck_at = math.inf
         return Waiting(asked_at, 0, recheck_at, owner, held_until=held_until)
 
     def _blocked_response(
@@ -299,6 +318,7 @@ class PostgreSQLLock:
         return RELEASED
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
+        claim.backend_state.poller.end(claim)
         arguments = (
             f"{self._key_and_name}, '{claim.id}', {claim.backend_state.deadline_us}, "
             f"{_text(claim.detached)}, {self._is_durable}"

@@ -56,6 +56,7 @@ class Calls:
         lease_us: int = 10 * SECOND_US,
         mode: str = "try",
         bell: int | str = "NULL",
+        min_poll_us: int | str = 0,
     ) -> list[str]:
         shared = ""
         if permits is not EXCLUSIVE:
@@ -63,7 +64,7 @@ class Calls:
             shared = f", '{kind}', {permits}, {limit}"
         return self.call(
             f"acquire_v1('k', NULL, '{claim}', 'h', '{mode}', NULL, {lease_us}, 0, false, "
-            f"{10 * SECOND_US}, {bell}, 0, {NEVER_US}, 0{shared})"
+            f"{10 * SECOND_US}, {bell}, {min_poll_us}, {NEVER_US}, 0{shared})"
         )
 
     def renew(self, claim: str, grant: str, lease_us: int = 10 * SECOND_US) -> list[str]:

@@ -6,11 +6,12 @@
 -- Requests the lock. A repeated request gets the same grant, or keeps the same place in the queue.
 -- p_mode:  'try' does not join the queue. 'join' does. 'stay' keeps a place, but never takes one.
 --          'attach' takes over the hold of the owner p_detached.
+-- p_min_poll_us: NULL only keeps the place, without reading the queue. Another waiter polls.
 -- p_checked_in: a transaction in which the claimant has checked an earlier token of the lock, or 0.
 -- p_permits, p_limit, p_sponsor: the PermitRequest of a shared lock.
 -- p_read_in: a transaction in which a writer may have checked a read token, or 0.
 -- Returns: granted <now_us> <grant> <lease_us> <abandoned> [<the Allocation of a shared lock>]
---          waiting <now_us> <rest of the lease, or 0> <poll interval, or 0> [<owner>]
+--          waiting <now_us> <rest of the lease, or 0> <poll interval, or 0> <ticket> [<owner>]
 --          busy <now_us> [<owner>] | refused <now_us> <kind> | gone <now_us> | late <now_us>
 --          upgrade <now_us>
 -- For a shared lock, the owner is a list of clients. Each reply but 'late' then also ends with the

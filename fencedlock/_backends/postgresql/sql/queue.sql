@@ -20,11 +20,21 @@ END $$;
 -- Removes a waiter. Like save_v1, this does not wait if somebody else has locked the row.
 CREATE OR REPLACE FUNCTION fencedlock.remove_waiter_v1(p_claim text) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    w fencedlock.waiters;
 BEGIN
     DELETE FROM fencedlock.waiters WHERE ctid = (
         SELECT ctid FROM fencedlock.waiters WHERE claim = p_claim AND ticket IS NOT NULL
         FOR UPDATE NOWAIT
-    );
+    ) RETURNING * INTO w;
+    IF w.bell IS NULL AND w.until_us > fencedlock.now_v1() THEN  -- Its client's next waiter polls.
+        UPDATE fencedlock.waiters
+        SET turn_until_us = greatest(turn_until_us, fencedlock.now_v1() + 1000000) WHERE ctid = (
+            SELECT ctid FROM fencedlock.waiters WHERE key = w.key AND ticket > w.ticket
+                AND split_part(claim, '/', 1) = split_part(p_claim, '/', 1)
+            ORDER BY ticket LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+        );
+    END IF;
 END $$;
 
 -- Removes a claim from the queue, if it is there. Returns the new value of queue_from.
@@ -74,9 +84,7 @@ END $$;
 CREATE OR REPLACE FUNCTION fencedlock.is_overtaken_v1(w fencedlock.waiters, p_callers_limit bigint)
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF w.permits <= 0 THEN
-        RETURN false;
-    ELSIF coalesce(p_callers_limit, 0) <= w.permit_limit AND NOT EXISTS (
+    IF w.permits <= 0 OR coalesce(p_callers_limit, 0) <= w.permit_limit AND NOT EXISTS (
         SELECT FROM fencedlock.waiters
         WHERE key = w.key AND ticket > w.ticket AND permit_limit > w.permit_limit
     ) THEN
@@ -92,14 +100,15 @@ END $$;
 -- ahead of them. A waiter without room stops those behind it, unless it is overtaken.
 --
 -- The search ends at the caller, which counts as the last waiter if it is not in the queue. It
--- removes expired waiters. One that has stopped listening or polling is skipped, but keeps its
--- place.
+-- removes expired waiters. One whose client has stopped listening or polling is skipped, but keeps
+-- its place. A poll counts for all waiters of its client, and ends at one that it can't pass.
 CREATE OR REPLACE FUNCTION fencedlock.admitted_v1(l fencedlock.locks, p_caller fencedlock.waiters)
 RETURNS SETOF fencedlock.waiters LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     now_us bigint := fencedlock.now_v1();
     w fencedlock.waiters;
     stopped_limit bigint := -1;  -- Waiters up to this limit stay behind an earlier waiter.
+    silent_clients text[];
 BEGIN
     FOR w IN
         (SELECT * FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
@@ -113,7 +122,14 @@ BEGIN
             CONTINUE;
         ELSIF NOT fencedlock.is_listening_v1(w.bell) THEN
             -- A turn is never longer than 3 s, unless the clock was set back.
-            CONTINUE WHEN (w.turn_until_us BETWEEN now_us AND now_us + 3000000) IS NOT TRUE;
+            CONTINUE WHEN split_part(w.claim, '/', 1) = ANY (silent_clients);
+            PERFORM FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
+                AND (turn_until_us - now_us BETWEEN 0 AND 3000000 OR claim = p_caller.claim)
+                AND split_part(claim, '/', 1) = split_part(w.claim, '/', 1) ORDER BY ticket LIMIT 1;
+            IF NOT FOUND THEN
+                silent_clients := silent_clients || split_part(w.claim, '/', 1);
+                CONTINUE;
+            END IF;
         END IF;
         IF w.permit_limit > stopped_limit THEN
             IF fencedlock.fits_v1(l, w.permits, w.permit_limit, now_us) THEN
@@ -122,6 +138,7 @@ BEGIN
                 l.holders := l.holders + 1;
                 l.permits := l.permits + w.permits;
             ELSE
+                EXIT WHEN p_caller.turn_until_us > 0 AND p_caller.permit_limit <= w.permit_limit;
                 EXIT WHEN NOT fencedlock.is_overtaken_v1(w, p_caller.permit_limit);
                 stopped_limit := w.permit_limit;
             END IF;
@@ -191,30 +208,16 @@ BEGIN
     RETURN follow_ups;
 END $$;
 
--- Returns how long a waiter that gets no notification sleeps. The first waiter polls often, unless
--- the lock has not changed hands for a while. The others poll according to their place.
-CREATE OR REPLACE FUNCTION fencedlock.poll_interval_v1(
-    l fencedlock.locks, p_ticket bigint, p_min_poll_us bigint
-) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    changed_us bigint := CASE WHEN l.claim IS NULL THEN l.until_us ELSE l.since_us END;
-    for_idle_us bigint := least((fencedlock.now_v1() - changed_us) / 10, 250000);
-    ahead bigint;
-BEGIN
-    SELECT count(*) INTO ahead FROM (
-        SELECT FROM fencedlock.waiters
-        WHERE key = l.key AND ticket >= l.queue_from AND ticket < p_ticket LIMIT 200
-    ) AS earlier;
-    RETURN least(greatest(3000 + 10000 * ahead, for_idle_us, p_min_poll_us), 1500000);
-END $$;
-
 -- Gives a claim a place in the queue, or keeps its place. own is its row, or NULLs if it has none.
--- p_must_poll: the lock may change hands without a notification. Returns the poll interval, or 0.
+-- p_must_poll: the lock may change hands without a notification. Returns <poll_us> <ticket>.
 CREATE OR REPLACE FUNCTION fencedlock.enqueue_v1(
     l fencedlock.locks, r fencedlock.request_v1, own fencedlock.waiters, p_must_poll boolean
-) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     own_bell bigint := CASE WHEN fencedlock.is_listening_v1(r.bell) THEN r.bell END;
+    idle_us bigint := r.now_us - CASE WHEN l.claim IS NULL THEN l.until_us ELSE l.since_us END;
+    ahead bigint;
+    step_us bigint;
     poll_us bigint := 0;
     turn_end_us bigint;
 BEGIN
@@ -224,11 +227,18 @@ BEGIN
         own.ticket := greatest(own.ticket, l.queue_from, r.now_us);
     END IF;
     IF own_bell IS NULL OR p_must_poll THEN
-        poll_us := fencedlock.poll_interval_v1(l, own.ticket, r.min_poll_us);
+        -- Sleep for half a turn for each place. The first waiter has waited a turn for each waiter.
+        SELECT count(*) FILTER (WHERE ticket < own.ticket),
+            greatest((r.now_us - l.queue_from) / (count(*) + 1), idle_us) / 2
+        INTO ahead, step_us FROM (
+            SELECT ticket FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
+                AND r.min_poll_us IS NOT NULL ORDER BY ticket LIMIT 200
+        ) AS queue;
+        step_us := least(CASE WHEN own_bell IS NULL THEN greatest(step_us, 1000) END, 10000);
+        poll_us := least(step_us, 3000) + step_us * ahead;
+        poll_us := least(greatest(poll_us, least(idle_us / 10, 250000), r.min_poll_us), 1500000);
     END IF;
-    IF own_bell IS NULL THEN
-        turn_end_us := r.now_us + poll_us + 1000000;
-    END IF;
+    turn_end_us := CASE WHEN own_bell IS NULL THEN r.now_us + poll_us + 1000000 END;
     -- Most polls write nothing.
     IF own.claim IS NULL OR own.bell IS DISTINCT FROM own_bell OR own.permit_limit <> r.permit_limit
         OR turn_end_us - own.turn_until_us NOT BETWEEN 0 AND 300000
@@ -248,5 +258,5 @@ BEGIN
         l.queue_from := own.ticket;
         PERFORM fencedlock.save_v1(l);
     END IF;
-    RETURN poll_us;
+    RETURN concat_ws(' ', poll_us, own.ticket);
 END $$;

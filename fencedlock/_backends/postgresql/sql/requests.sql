@@ -11,9 +11,8 @@ DECLARE
     reply text;
     owner text := CASE WHEN l.until_us > r.now_us THEN l.claim END;
     left_us bigint := l.until_us - r.now_us;
-    poll_us bigint;
 BEGIN
-    IF fencedlock.fits_v1(l, r.permits, r.permit_limit, r.now_us) THEN
+    IF r.min_poll_us IS NOT NULL AND fencedlock.fits_v1(l, r.permits, r.permit_limit, r.now_us) THEN
         IF own.ticket IS NOT DISTINCT FROM l.queue_from THEN  -- It is first, or nobody waits.
             admitted := ARRAY[r.claim];
         ELSE
@@ -39,11 +38,11 @@ BEGIN
         RETURN concat_ws(' ', 'busy', r.now_us, owner);
     END IF;
     -- Nobody is notified when a checked transaction ends, or if an admitted waiter fails to enter.
-    poll_us := fencedlock.enqueue_v1(l, r, own, owner IS NULL OR admitted <> '{}');
+    reply := fencedlock.enqueue_v1(l, r, own, owner IS NULL OR admitted <> '{}');
     IF owner IS NULL THEN
         left_us := 0;
     END IF;
-    RETURN concat_ws(' ', 'waiting', r.now_us, left_us, poll_us, owner);
+    RETURN concat_ws(' ', 'waiting', r.now_us, left_us, reply, owner);
 END $$;
 
 -- Returns the reply to a request for a lock with this row, which may be NULLs.

@@ -90,7 +90,7 @@ CREATE TABLE IF NOT EXISTS fencedlock.waiters (
     holder text,
     ttl_us bigint,  -- how long each keepalive lasts
     bell bigint,  -- identifies the connection on which its client listens; NULL if it polls
-    turn_until_us bigint,  -- until when a waiter that polls keeps its turn
+    turn_until_us bigint,  -- until when its last poll keeps the turns of its client's waiters
     permits integer,  -- as in the table holders; a waiter for an exclusive lock counts as a writer
     permit_limit bigint,
     UNIQUE (key, ticket)
