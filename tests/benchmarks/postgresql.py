@@ -75,14 +75,14 @@ def programs() -> list[str]:
 
 
 @contextmanager
-def new_server(*, with_pooler: bool) -> Iterator[Server]:
+def new_server(*, with_pooler: bool, **settings: str) -> Iterator[Server]:
     if with_pooler and not system_program("pgbouncer"):
         print("not installed, so not compared: PgBouncer\n")
         with_pooler = False
     make = PgBouncerServer if with_pooler else PostgreSQLLockServer
     with (
         tempfile.TemporaryDirectory(prefix="flb") as folder,
-        closing(make(Path(folder), any_postgresql(), **_DEFAULT_SETTINGS)) as server,
+        closing(make(Path(folder), any_postgresql(), **_DEFAULT_SETTINGS | settings)) as server,
     ):
         # The data directory of the tests has WAL segments of 1 MB, which cost more calls of fsync.
         options = ("-Upostgres", "--auth=trust", "-EUTF8", "--locale=C")
@@ -381,9 +381,9 @@ def _crowd(
     arguments = (kind, sizes.tasks, section_seconds, periods * sizes.seconds)
     with crowds.worker("tasks", url, "x", *arguments) as worker:
         pids = {worker.pid, *(each.process.pid for each in (server, server.direct) if each.process)}
-        cpu = sum(map(_cpu_with_children, pids))
+        cpu = sum(map(cpu_with_children, pids))
         figures = crowds.figures_of(worker)
-        cpu = sum(map(_cpu_with_children, pids)) - cpu
+        cpu = sum(map(cpu_with_children, pids)) - cpu
         connections = _connections(server)
     return {
         crowds.RATE: figures["sections"] / figures["seconds"],
@@ -393,13 +393,13 @@ def _crowd(
     }
 
 
-def _cpu_with_children(pid: int) -> float:
+def cpu_with_children(pid: int) -> float:
     """Return the CPU seconds of a process and its children, including those that have ended."""
     parent = psutil.Process(pid)
     try:
         running = sum(map(cpu_seconds, [parent, *parent.children()]))
     except psutil.NoSuchProcess:  # a child has just ended
-        return _cpu_with_children(pid)
+        return cpu_with_children(pid)
     times = parent.cpu_times()
     return float(running + times.children_user + times.children_system)
 

@@ -58,9 +58,10 @@ class Cost(NamedTuple):
 class Worker:
     """A process that runs the workload of one row with the package of one checkout."""
 
-    def __init__(self, checkout: Path, url: str, row: str) -> None:
+    def __init__(self, checkout: Path, url: str, row: str, namespace: str = "") -> None:
+        program = Path(__file__).with_name("turns_worker.py")
         self._process = subprocess.Popen(
-            [sys.executable, "-P", Path(__file__).with_name("turns_worker.py"), url, row],
+            [sys.executable, "-P", program, url, row, namespace],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

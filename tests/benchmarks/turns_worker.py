@@ -1,4 +1,4 @@
-"""The program that ``turns.py`` runs with the ``fencedlock`` of each checkout.
+"""The program that ``turns.py`` and ``postgresql_turns.py`` run with each checkout.
 
 It uses only the public API and imports nothing from ``tests``, so any checkout will do. It prints
 where its ``fencedlock`` comes from. For each number of seconds that it reads, it then runs its
@@ -11,8 +11,10 @@ import asyncio
 import itertools
 import logging
 import os
+import random
 import resource
 import sys
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +24,10 @@ import fencedlock
 import fencedlock.asyncio
 
 CALLERS = 64
+
+PERMITS = 10
+PERMIT_TASKS = 100
+PERMIT_SECONDS = 0.5
 
 Workload = Callable[[float], int]
 """Runs until a time of the monotonic clock, and returns how many turns it has taken."""
@@ -109,6 +115,60 @@ def idle(count: int, ttl: float | None = None) -> Workload:
     return rest
 
 
+def fair(section_seconds: float) -> Workload:
+    lock = fencedlock.FairLock("fair")
+
+    def turn() -> None:
+        with lock:
+            if section_seconds:
+                time.sleep(section_seconds)
+
+    return partial(repeat, turn)
+
+
+def floor(section_seconds: float) -> Workload:
+    """The least that a durable token costs on PostgreSQL: two requests and one commit."""
+    import psycopg
+
+    connection = psycopg.connect(sys.argv[1], autocommit=True)
+
+    def turn() -> None:
+        connection.execute("SELECT pg_advisory_lock(1); UPDATE counter SET token = token + 1")
+        if section_seconds:
+            time.sleep(section_seconds)
+        connection.execute("SELECT pg_advisory_unlock(1)")
+
+    return partial(repeat, turn)
+
+
+def permits() -> Workload:
+    """The tasks start with the first block, and keep running between the blocks."""
+    semaphore = fencedlock.asyncio.Semaphore("permits", PERMITS)
+    calls = 0
+
+    async def work() -> None:
+        nonlocal calls
+        while True:
+            async with semaphore:
+                await asyncio.sleep(PERMIT_SECONDS * random.uniform(0.9, 1.1))
+            calls += 1
+
+    async def crowd() -> None:
+        await asyncio.gather(*(work() for _ in range(PERMIT_TASKS)))
+
+    thread = threading.Thread(target=lambda: asyncio.run(crowd()), daemon=True)
+
+    def count(end: float) -> int:
+        if thread.ident is None:
+            thread.start()
+        calls_before = calls
+        thread.join(end - time.monotonic())
+        assert thread.is_alive(), "a task has failed"
+        return calls - calls_before
+
+    return count
+
+
 WORKLOADS: dict[str, Callable[[], Workload]] = {
     "threads": threads,
     "tasks": tasks,
@@ -119,6 +179,11 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "idle": partial(idle, 10_000),
     "idle-long": partial(idle, 10_000, 3600),
     "idle-empty": partial(idle, 0),
+    "fair-empty": partial(fair, 0),
+    "fair-5ms": partial(fair, 0.005),
+    "floor-empty": partial(floor, 0),
+    "floor-5ms": partial(floor, 0.005),
+    "permits": permits,
 }
 
 
@@ -128,9 +193,9 @@ def wakeups() -> int:
     return of_process - resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
 
 
-def main(url: str, row: str) -> None:
+def main(url: str, row: str, namespace: str) -> None:
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # the server does not persist its data
-    fencedlock.configure(url, namespace=f"turns{os.getpid():08}")
+    fencedlock.configure(url, namespace=namespace or f"turns{os.getpid():08}")
     workload = WORKLOADS[row]()
     print(fencedlock.__file__, flush=True)
     for line in sys.stdin:
