@@ -219,7 +219,7 @@ class Worker:
             # The stream of the watcher is always inside the gate.
             return calls[len(backend.connections._streams) :]
         if self.settings.url.startswith("postgresql"):
-            return [str(slot) for slot in backend._server.pool._slots if not slot.is_free()]
+            return [str(slot) for slot in backend._server.pool._lent()]
         if self.settings.url.startswith("redis+quorum"):
             servers = backend._nodes
         elif self.settings.url.startswith("redis+cluster"):

@@ -216,7 +216,7 @@ def test_the_postgresql_pool_is_trimmed_while_a_connection_is_returned(
     module = pytest.importorskip("fencedlock._backends.postgresql.pool")
     pool = backend_of(connect(server_of("postgresql").url))._server.pool
     pool.schedule_trimming_with(repr)  # this thread acts as the heartbeat
-    for race in races_in(module._Slot.is_free):
+    for race in races_in(module.Pool._lent):
         loan = module.Loan(60)
         pool.take(loan)
         race(partial(pool.trim, 0.0), partial(pool.give_back, loan))

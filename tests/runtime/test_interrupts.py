@@ -298,7 +298,6 @@ def test_no_connection_stays_lent_to_an_error_that_is_kept(call: str, stage: _St
     """A job queue may keep the error of a job, and thereby the variables of all its frames."""
     backend: Any = stage.client._state.backend
     act = stage.client.ping if call == "ping" else backend.was_disconnected
-    slots = backend._server.pool._slots
     kept = []
     for number in range(1, MAX_PLACES):
         stage.client.ping()
@@ -307,7 +306,7 @@ def test_no_connection_stays_lent_to_an_error_that_is_kept(call: str, stage: _St
             interrupt.run(act)
         except TimeLimit as error:
             kept.append(error)
-        eventually(lambda: all(slot.is_free() for slot in slots))
+        eventually(lambda: not backend._server.pool._lent())
         if not interrupt.came:
             break
     assert len(kept) == number - 1 > 10

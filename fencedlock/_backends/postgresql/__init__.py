@@ -5,7 +5,8 @@ Read it in this order:
 - ``sql/`` is the protocol: the tables, and one function for each operation.
 - ``lock.py`` and ``backend.py`` call those functions, for one lock and for many.
 - ``server.py`` sends a call, retries it, and creates the schema at first use.
-- ``pool.py`` and ``connection.py`` provide the connections, and ``refusals.py`` explains errors.
+- ``pool.py``, ``slot.py`` and ``connection.py`` provide the connections.
+- ``refusals.py`` explains errors.
 - ``hosts.py`` finds the primary if the URL has several hosts.
 - ``listener.py`` receives the notifications that wake waiters.
 

@@ -67,7 +67,7 @@ def test_a_cleanup_does_not_keep_the_heartbeat_behind_a_crowd(
     with ThreadPoolExecutor(40) as crowd, held:
         for _ in range(40):
             crowd.submit(far.ping)
-        eventually(lambda: len(pool_of(far)._queue) >= 30)
+        eventually(lambda: len(pool_of(far)._queued()) >= 30)
         far._state.scheduler.clean_up("a request", bound.inspect, lambda: math.inf, bound)
         assert_is_renewed(held, link)
         link.round_trip_seconds = 0.0

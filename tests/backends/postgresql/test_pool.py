@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
@@ -14,13 +16,14 @@ import redis
 import fencedlock
 from tests.backends.postgresql.databases import Database
 from tests.support.fixture_types import Connect, NewContender
+from tests.support.interrupts import Handler
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.proxy import HOLD
 from tests.support.waiting import eventually, queue_up
 
 
 @pytest.mark.slow
-def test_a_refused_connection_is_not_retried_because_the_reserved_slot_has_one(
+def test_a_refused_connection_is_not_retried_while_another_one_is_open(
     own_server: Callable[..., Any], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The caller used to reconnect without a pause until its timeout."""
@@ -41,6 +44,13 @@ def test_a_refused_connection_is_not_retried_because_the_reserved_slot_has_one(
 
     server.sql("ALTER ROLE limited CONNECTION LIMIT 1")
     client.ping()
+    busy = Loan(60)
+    pool.take(busy)
+    with ThreadPoolExecutor(1) as thread:
+        refused = thread.submit(client.ping)
+        eventually(pool._queued)
+        pool.give_back(busy)
+    refused.result()
     assert (server.folder / "log").read_text().count("too many connections") == 1
 
     server.kill()
@@ -69,7 +79,7 @@ def test_slow_requests_occupy_their_share_and_a_renewal_passes_them(
         for _ in range(6):
             threads.submit(client.ping)
         link.wait_for(lambda: len(link.held) == requests)
-        eventually(lambda: len(pool_of(client)._queue) == 6 - requests)
+        eventually(lambda: len(pool_of(client)._queued()) == 6 - requests)
         lock.renew()
         assert len(link.held) == requests
         assert len(database.sessions()) == requests + 1
@@ -90,7 +100,7 @@ def test_a_renewal_waits_for_a_quick_request_instead_of_opening_a_connection(
     connection = pool.take(request)
     with ThreadPoolExecutor(1) as thread:
         taken = thread.submit(pool.take, renewal)
-        eventually(lambda: pool._queue or taken.done())
+        eventually(lambda: pool._queued() or taken.done())
         pool.give_back(request)
     assert taken.result() is connection
     pool.give_back(renewal)
@@ -130,8 +140,112 @@ def test_a_request_that_a_signal_handler_has_interrupted_blocks_no_others(
         with ThreadPoolExecutor(1) as thread:
             thread.submit(client.ping).result()
     pool.give_back(interrupted)
-    interrupted.is_over = True
-    assert len([slot for slot in pool._slots if slot.is_offered()]) == 2
+
+    pool.take(Loan(3600))  # The limit applies again.
+    with ThreadPoolExecutor(1) as thread:
+        assert "earlier requests" in str(thread.submit(pool.take, Loan(0.05)).exception())
+
+
+def test_a_handler_that_renews_also_lets_other_threads_pass(
+    postgresql: PostgreSQLLockServer, connect: Connect, name: str
+) -> None:
+    from fencedlock._backends.postgresql.pool import Loan
+
+    client = connect(postgresql.url, ttl=3600)
+    pool = pool_of(client)
+    lock = client.Lock(name)
+    with lock, ThreadPoolExecutor(1) as thread:
+        slow = Loan(3600)
+        pool.take(slow)
+        thread.submit(pool.take, renewal := Loan(60, is_urgent=True)).result()
+        pool.give_back(renewal)  # The spare connection is open now.
+        lock.renew()
+        thread.submit(client.ping).result()
+        pool.give_back(slow)
+
+
+@pytest.mark.parametrize("call", ["take", "take from the queue", "pass on", "was_disconnected"])
+def test_a_handler_anywhere_in_the_pool_blocks_nobody_and_no_connection_is_lent_twice(
+    call: str, postgresql: PostgreSQLLockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The handler sends a request, and waits until another thread has taken a connection."""
+    from fencedlock._backends.postgresql.pool import Loan
+
+    monkeypatch.setattr("fencedlock._backends.postgresql.pool.RESERVE_AFTER_SECONDS", 0.0)
+    client = connect(postgresql.url, socket_timeout=20)
+    pool = pool_of(client)
+    pool.schedule_trimming_with(repr)  # The heartbeat would borrow connections too.
+    client.ping()
+    kept: dict[object, Loan] = {}
+
+    def keep(loan: Loan) -> object:
+        connection = pool.take(loan)
+        assert kept.setdefault(connection, loan) is loan
+        return connection
+
+    def give_back(connection: object) -> None:
+        pool.give_back(kept.pop(connection))
+
+    def request() -> None:
+        give_back(keep(Loan(20)))
+
+    def give_way(connection: object) -> None:
+        eventually(pool._queued)
+        give_back(connection)
+
+    def handle() -> None:
+        request()
+        other.submit(request).result(20)
+        other.submit(keep, Loan(20, is_urgent=True)).result(20)
+
+    with ThreadPoolExecutor(1) as other:
+        for number in itertools.count(1):
+            handler = Handler(number, handle)
+            if call == "take from the queue":
+                first = other.submit(keep, Loan(20)).result()
+                rival = other.submit(give_way, first)
+                handler.run(request)
+                rival.result()
+            elif call == "pass on":
+                first = keep(Loan(20))
+                rival = other.submit(request)
+                eventually(pool._queued)
+                handler.run(partial(give_back, first))
+                rival.result()
+            else:
+                handler.run(request if call == "take" else pool.was_disconnected)
+            if not handler.came:
+                break
+            give_back(*kept)
+    assert number > 10
+    assert len(pool._connections()) <= 3
+
+
+@pytest.mark.parametrize("awaited", ["a handshake", "a busy connection"])
+def test_a_handler_waits_for_a_connection_without_the_mutexes_of_its_thread(
+    awaited: str, postgresql: PostgreSQLLockServer, connect: Connect
+) -> None:
+    from fencedlock._backends.postgresql.pool import Loan
+
+    client = connect(postgresql.url)
+    backend: Any = client._state.backend
+    pool = pool_of(client)
+    mutex = backend._server.floors._mutex
+    client.ping()
+    busy = Loan(3600)
+
+    def finish() -> None:
+        with mutex:
+            pool.give_back(busy)
+
+    with ThreadPoolExecutor(1) as thread:
+        connection = thread.submit(pool.take, busy).result()
+        if awaited == "a handshake":
+            connection.close()
+            pool.give_back(busy)
+        with mutex:
+            thread.submit(finish)
+            client.ping()
 
 
 def test_with_two_connections_waiters_poll(
