@@ -53,9 +53,9 @@ class Loan:
     is_new: bool = False
     """True if the connection was opened for this loan."""
     is_over: bool = False
-    """The caller sets this last, which frees the slot even if its return was interrupted.
+    """Setting this frees the slot. The caller sets it if the return of the loan is interrupted.
 
-    It must be an assignment in a ``finally`` clause, because a signal handler can interrupt a call.
+    That must be an assignment, because another signal handler can interrupt a call.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class Pool:
         """The loans that have a slot, and some that have ended. Each new loan replaces the list."""
         self._queues: list[deque[Loan]] = [deque(), deque(), deque()]
         self._waiting: dict[int | None, Loan] = {}
-        """The queued loan of each thread. A crowd that searched its queue would hardly move."""
+        """Each thread's queued loan, until it is over. Searching the queues would slow a crowd."""
         self.responded_at: float = 0.0
         self._patience_seconds = 0.0
         self._heartbeat_thread: int | None = None
@@ -151,7 +151,7 @@ class Pool:
             loan.slot = None
 
     def give_back(self, loan: Loan) -> None:
-        """End a loan, and pass its slot to the next caller."""
+        """End a loan, and pass its slot to the next caller. Repeat this if it is interrupted."""
         slot = loan.slot
         if slot is not None and slot.connection is not None and not loan.is_over:
             if slot.connection.is_usable and not self._is_closed:
@@ -161,6 +161,8 @@ class Pool:
             else:
                 self._lose(slot)
         loan.is_over = True
+        if self._waiting.get(loan.thread) is loan:
+            self._waiting.pop(loan.thread, None)
         self._serve()
 
     # --- lending
@@ -228,17 +230,14 @@ class Pool:
         self._raise_if_closed()
         if any(self._queues) or not self._lend(loan, self._choose):
             rank = 0 if is_heartbeat else 1 if loan.is_urgent else 2
-            try:
-                self._waiting[loan.thread] = loan
-                self._wait_in(self._queues[rank], loan)
-            finally:
-                self._waiting.pop(loan.thread, None)
+            self._wait_in(self._queues[rank], loan)
         self._raise_if_closed()
         assert loan.slot is not None
         return loan.slot
 
     def _wait_in(self, queue: deque[Loan], loan: Loan) -> None:
         loan.wakeup = Wakeup()
+        self._waiting[loan.thread] = loan
         queue.append(loan)
         self._serve()
         while loan.slot is None and not self._is_closed:

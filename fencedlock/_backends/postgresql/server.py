@@ -225,8 +225,10 @@ class Server:
             finally:
                 try:
                     self.pool.give_back(loan)
-                finally:
+                except BaseException:  # from a signal handler
                     loan.is_over = True
+                    self.pool.give_back(loan)
+                    raise
 
     def _converse(self, connection: Connection, statements: Statements, loan: Loan) -> Reply:
         """Send a request, and again after each refusal that the client can remedy."""

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
+from queue import SimpleQueue
 from typing import Any
 from urllib.parse import urlencode
 
@@ -16,7 +17,7 @@ import redis
 import fencedlock
 from tests.backends.postgresql.databases import Database
 from tests.support.fixture_types import Connect, NewContender
-from tests.support.interrupts import Handler
+from tests.support.interrupts import Handler, Interrupt, TimeLimit
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.proxy import HOLD
 from tests.support.waiting import eventually, queue_up
@@ -174,7 +175,7 @@ def test_a_handler_anywhere_in_the_pool_blocks_nobody_and_no_connection_is_lent_
     monkeypatch.setattr("fencedlock._backends.postgresql.pool.RESERVE_AFTER_SECONDS", 0.0)
     client = connect(postgresql.url, socket_timeout=20)
     pool = pool_of(client)
-    pool.schedule_trimming_with(repr)  # The heartbeat would borrow connections too.
+    monkeypatch.setattr(pool, "trim", lambda _now: None)  # keeps the heartbeat out of the pool
     client.ping()
     kept: dict[object, Loan] = {}
 
@@ -219,6 +220,74 @@ def test_a_handler_anywhere_in_the_pool_blocks_nobody_and_no_connection_is_lent_
             give_back(*kept)
     assert number > 10
     assert len(pool._connections()) <= 3
+
+
+def test_a_handler_passes_a_request_that_is_leaving_the_queue(
+    postgresql: PostgreSQLLockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from fencedlock._backends.postgresql.pool import Loan
+
+    monkeypatch.setattr("fencedlock._backends.postgresql.pool.CHECK_SECONDS", 3600.0)
+    client = connect(postgresql.url)
+    pool = pool_of(client)
+    busy = Loan(3600)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(pool.take, busy).result()
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            pool.take(Loan(0))  # The handler comes before this loan is given back.
+        take_slot = pool._take_slot
+
+        def free_and_take(loan: Loan) -> object:
+            pool.give_back(busy)
+            return take_slot(loan)
+
+        monkeypatch.setattr(pool, "_take_slot", free_and_take)
+        client.ping()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Exception ignored.*PG.*__del__")  # psycopg in pure Python
+def test_an_interrupted_request_passes_its_connection_on_at_once(
+    postgresql: PostgreSQLLockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fencedlock._backends.postgresql.pool.CHECK_SECONDS", 3600.0)
+    monkeypatch.setattr("fencedlock._backends.postgresql.pool.RESERVE_AFTER_SECONDS", 3600.0)
+    client = connect(postgresql.url, socket_timeout=300)
+    backend: Any = client._state.backend
+    pool = pool_of(client)
+    monkeypatch.setattr(pool, "trim", lambda _now: None)  # keeps the heartbeat out of the pool
+    asked: SimpleQueue[bool] = SimpleQueue()
+    served: SimpleQueue[None] = SimpleQueue()
+    pending = []
+
+    def follow() -> None:
+        while asked.get():
+            backend.ping(300)
+            served.put(None)
+
+    def statement(_deadline_us: int) -> str:
+        pending.append(True)
+        asked.put(True)
+        eventually(lambda: any(pool._queues))
+        return "SELECT 1"
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(follow)
+        try:
+            for number in itertools.count(1):
+                client.ping()
+                interrupt = Interrupt(number, TimeLimit)
+                with suppress(TimeLimit):
+                    interrupt.run(partial(backend._server.ask, statement, 60))
+                if pending:
+                    assert not any(pool._queues), interrupt.where
+                    served.get(timeout=20)
+                    pending.clear()
+                if not interrupt.came:
+                    break
+        finally:
+            asked.put(False)
+    assert number > 10
 
 
 @pytest.mark.parametrize("awaited", ["a handshake", "a busy connection"])
