@@ -350,3 +350,27 @@ def test_the_releases_of_a_process_are_durable_when_it_has_exited(
     subprocess.run(command, check=True, cwd=ROOT)
     crash(server)
     assert server.sql("SELECT claim FROM fencedlock.locks") == [(None,)]
+
+
+def test_a_waiter_whose_withdrawal_a_crash_has_undone_is_skipped(
+    start: NewPostgreSQL, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 3600)
+    server = start(**QUIET)
+    holder = connect(server.url, **PATIENT).Lock("x")
+    lock = connect(server.url, **PATIENT).Lock("x")
+    cancel = fencedlock.Cancellation()
+    with holder, ThreadPoolExecutor(1) as pool:
+        server.stop_background_writes()
+        waiting = pool.submit(lock.acquire, cancel=cancel)
+        listening = "SELECT 1 FROM fencedlock.waiters WHERE bell IS NOT NULL"
+        eventually(lambda: server.sql(listening))
+        holder.renew()  # writes the waiter to the disk
+        cancel.cancel()
+        assert isinstance(waiting.exception(), fencedlock.AcquireCancelledError)
+        eventually(lambda: not server.sql(listening))
+        server.kill()
+        server.start()
+        assert server.sql(listening)
+    assert lock.acquire(timeout=20)
+    lock.release()

@@ -122,7 +122,7 @@ BEGIN
             CONTINUE;
         ELSIF NOT fencedlock.is_listening_v1(w.bell) THEN
             -- A turn is never longer than 3 s, unless the clock was set back.
-            CONTINUE WHEN split_part(w.claim, '/', 1) = ANY (silent_clients);
+            CONTINUE WHEN w.bell IS NOT NULL OR split_part(w.claim, '/', 1) = ANY (silent_clients);
             PERFORM FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
                 AND (turn_until_us - now_us BETWEEN 0 AND 3000000 OR claim = p_caller.claim)
                 AND split_part(claim, '/', 1) = split_part(w.claim, '/', 1) ORDER BY ticket LIMIT 1;
