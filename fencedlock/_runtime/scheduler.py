@@ -124,6 +124,11 @@ class Scheduler:
         """
         self._wake_at = math.inf
         """When the thread plans to wake. Whoever needs it earlier must also send it mail."""
+        self._requested_at = math.inf
+        """The earliest time for :meth:`wake_by` that has not come yet. It changes under the mutex.
+
+        The thread may be in the middle of a round, and past the work for which it is requested.
+        """
         self._sleeps_until = math.inf
         self._connection_check_at: float | None = None
         """None while no lease is held."""
@@ -191,9 +196,10 @@ class Scheduler:
 
     def wake_by(self, at: float) -> None:
         """Make the thread wake no later than this time, if it can be started."""
-        if at >= self._wake_at:
+        if at >= self._requested_at and at >= self._wake_at:
             return
         with self._mutex:
+            self._requested_at = min(self._requested_at, at)
             is_earlier = at < self._wake_at
             if is_earlier:
                 self._wake_at = at
@@ -311,6 +317,7 @@ class Scheduler:
             self._wake_at = math.inf
             due = min(
                 at_the_latest,
+                self._requested_at,
                 self._due_times.next_due(),
                 self.cleanups.due,
                 min(list(self._unsynced.values()), default=math.inf),
@@ -340,6 +347,9 @@ class Scheduler:
                 break
             self._wakeup.sleep(min(seconds, MAILBOX_SECONDS))
         self.log_standstill()
+        with self._mutex:
+            if self._requested_at <= now_seconds():
+                self._requested_at = math.inf
         while not self._mailbox.empty():
             mail = self._mailbox.get_nowait()
             if mail is not None:

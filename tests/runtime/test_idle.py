@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from typing import Any
 
 import pytest
 
 import fencedlock
+from fencedlock._platform.clock import now_seconds
+from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually, wait_for_heartbeat
 
 
@@ -40,3 +43,24 @@ while not client._state.scheduler._worker.running:
     idle()
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_maintenance_that_is_requested_late_in_a_round_is_not_forgotten(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On PostgreSQL, a release asks for its confirmation in this way."""
+    state = connect("memory://")._state
+    rounds: list[float] = []
+    has_returned = threading.Event()
+
+    def maintain(now: float) -> None:
+        if rounds and now >= rounds[0]:
+            has_returned.set()
+        elif not rounds and now >= first_at:
+            rounds.append(now + 0.05)
+            state.maintain_by(rounds[0])
+
+    monkeypatch.setattr(state.backend, "maintain", maintain)
+    first_at = now_seconds() + 0.2
+    state.maintain_by(first_at)
+    assert has_returned.wait(20)
