@@ -360,7 +360,7 @@ def test_a_waiter_whose_withdrawal_a_crash_has_undone_is_skipped(
     holder = connect(server.url, **PATIENT).Lock("x")
     lock = connect(server.url, **PATIENT).Lock("x")
     cancel = fencedlock.Cancellation()
-    with holder, ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(1) as pool, holder:
         server.stop_background_writes()
         waiting = pool.submit(lock.acquire, cancel=cancel)
         listening = "SELECT 1 FROM fencedlock.waiters WHERE bell IS NOT NULL"
@@ -372,5 +372,7 @@ def test_a_waiter_whose_withdrawal_a_crash_has_undone_is_skipped(
         server.kill()
         server.start()
         assert server.sql(listening)
-    assert lock.acquire(timeout=20)
+        waiting = pool.submit(lock.acquire, timeout=20)
+        eventually(lambda: len(server.sql("SELECT 1 FROM fencedlock.waiters WHERE ticket > 0")) > 1)
+    assert waiting.result()
     lock.release()
