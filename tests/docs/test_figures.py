@@ -27,7 +27,7 @@ def cell(table: str, row: str, column: str) -> str:
 @pytest.mark.parametrize(
     ("label", "column", "unit"),
     [
-        ("Acquire and release a free lock", "Free lock, µs", " µs"),
+        ("Acquire and release a free lock that is reused", "Free lock, µs", " µs"),
         ("Acquisitions per second, 2 processes", "Per second, 2 processes", ""),
         ("Acquisitions per second, 32 processes", "Per second, 32 processes", ""),
         ("Longest wait, 8 processes", "Longest wait, 8 processes, ms", " ms"),
@@ -36,6 +36,14 @@ def cell(table: str, row: str, column: str) -> str:
 def test_the_comparison(label: str, column: str, unit: str) -> None:
     cells = [cell("overview", row, column) + unit for row in COMPARED]
     assert f"| {label} | {' | '.join(cells)} |" in readme()
+
+
+def test_the_figures_for_new_names() -> None:
+    rows = [row.removeprefix("Redis: ") for row in COMPARED]
+    cells = [f"{float(cell('names', row, 'µs')):.0f} µs" for row in rows]
+    assert f"| The same with a new name each time | {' | '.join(cells)} |" in readme()
+    for table, words in (("names", "times as long"), ("names-cpu", "times the CPU time")):
+        assert f"{cell(table, rows[0], 'x redis-py Lock').split()[0]} {words}" in readme()
 
 
 def test_the_figures_of_etcd() -> None:
