@@ -258,7 +258,7 @@ class Run:
             witness = threading.Thread(target=self._witness, name="witness")
             for thread in (witness, *threads):
                 thread.start()
-            time.sleep(seconds)
+            self._ending.wait(seconds)
             self._ending.set()
             for thread in (*threads, witness):
                 thread.join()
@@ -269,6 +269,9 @@ class Run:
     # --- the parts of a run
 
     def _begin(self) -> None:
+        names = {nemesis.name for nemesis in self.nemeses}
+        if "step-server-clock" in names:
+            self.target.use_clock()
         self._open.callback(self.target.stop)
         self.target.start()
         self.stores = self.stores | self.target.prepared_stores()
@@ -278,7 +281,6 @@ class Run:
             self._open.enter_context(self.replay)
         network = Network()
         self._open.callback(network.close)
-        names = {nemesis.name for nemesis in self.nemeses}
         for number in range(SLOTS):
             host = self._host() if number == SLOTS - 1 and "partition" in names else None
             near = host.address if host else "127.0.0.1"
@@ -331,7 +333,7 @@ class Run:
                 self._inflict(nemesis, rng)
             except Exception:  # the fault did not happen, so the run does not test it
                 self.note("unexpected", text=f"{nemesis.name} failed: {traceback.format_exc()}")
-                return
+                self._ending.set()  # The servers may be in a state that no other nemesis expects.
 
     def _inflict(self, nemesis: Nemesis, rng: random.Random) -> None:
         seconds = rng.uniform(*nemesis.leases) * self.target.lease_seconds

@@ -33,6 +33,9 @@ class Target(ABC):
     clock: WallClock | None = None
     """The clock of one server, if it can be set."""
 
+    def use_clock(self) -> None:  # noqa: B027 (most targets have nothing to do)
+        """Prepare the servers, before they start, for a run that sets :attr:`clock`."""
+
     def use_ample_lease(self, lease_seconds: float, socket_timeout_seconds: float) -> None:
         """Replace the short lease by one that neither a slow link nor a busy machine can use up."""
         self.lease_seconds = lease_seconds

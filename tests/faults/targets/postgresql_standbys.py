@@ -228,10 +228,14 @@ class SynchronousTarget(StandbysTarget):
         super().__init__(folder, programs)
         if clocks.why_not() is None:
             self.clock = clocks.WallClock(process_folder() / "clock")  # where the servers may read
-            for server in self.chain.servers:
-                server.environment = self.clock.environment
             step_seconds = MAX_STEP_LEASES * self.lease_seconds
             self.bounds = replace(self.bounds, clock_step_seconds=step_seconds)
+
+    def use_clock(self) -> None:
+        # Only on request, because PostgreSQL 18.6 has crashed inside libfaketime in long runs.
+        assert self.clock is not None
+        for server in self.chain.servers:
+            server.environment = self.clock.environment
 
     def why_not(self, nemesis: str) -> str | None:
         return why_no_clock(self, nemesis)
