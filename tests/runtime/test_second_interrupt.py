@@ -349,7 +349,8 @@ def test_two_interrupts(make: Callable[..., Way], url: str, connect: Connect, na
     way.act()  # do what happens only once
     check(way)
     count = 0
-    for number, gap in pairs(13 if url == "memory://" else 61):
+    is_short = url == "memory://" or make is Inner  # an inner level does not wait for the server
+    for number, gap in pairs(13 if is_short else 61):
         interrupts = TwoInterrupts(number, gap, TimeLimit)
         kept = interrupt_twice(way, interrupts)
         try:
