@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
-from queue import Queue
+from queue import Queue, SimpleQueue
 from typing import Any
 from urllib.parse import urlencode
 
@@ -256,7 +256,7 @@ def test_an_interrupted_request_passes_its_connection_on_at_once(
     backend: Any = client._state.backend
     pool = pool_of(client)
     monkeypatch.setattr(pool, "trim", lambda _now: None)  # keeps the heartbeat out of the pool
-    asked: Queue[bool] = Queue()
+    asked: SimpleQueue[bool] = SimpleQueue()  # Its put() is C code, which no interrupt can split.
     served: Queue[None] = Queue()
     pending = []
 
