@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.backends.postgresql.calls import Calls
 from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
 from tests.support.any_server import shared_server
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
@@ -44,3 +45,9 @@ def new_database(_servers: dict[str, LockServer], short_folder: Path) -> Iterato
 @pytest.fixture
 def database(new_database: NewDatabase) -> Database:
     return new_database()
+
+
+@pytest.fixture
+def calls(database: Database) -> Iterator[Calls]:
+    with database.connect(prepare_threshold=None) as connection:
+        yield Calls(connection)

@@ -13,17 +13,11 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._core.claims import Claim
-from tests.backends.postgresql.databases import Database
-from tests.backends.postgresql.test_shared_locks import EXCLUSIVE, READ, SECOND_US, WRITE, Calls
+from tests.backends.postgresql.calls import EXCLUSIVE, READ, SECOND_US, WRITE, Calls
+from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import PostgreSQLLockServer, PostgreSQLProxy
 from tests.support.waiting import eventually
-
-
-@pytest.fixture
-def calls(database: Database) -> Iterator[Calls]:
-    with database.connect(prepare_threshold=None) as connection:
-        yield Calls(connection)
 
 
 @pytest.fixture
@@ -158,12 +152,10 @@ def test_the_waiters_of_many_locks_keep_their_turns_on_a_slow_link(
         "WHERE strpos(key, %s) > 0 AND turn_until_us - (until_us - ttl_us) > 2000000"
     )
 
-    def wait(busy: str) -> None:
-        with far.FairLock(busy):
-            pass
-
     with ThreadPoolExecutor(len(names)) as pool:
         with fencedlock.MultiLock([near.Lock(each) for each in names]):
-            pool.map(wait, names)
+            visits = [pool.submit(visit, far.FairLock(each)) for each in names]
             eventually(lambda: len(postgresql.sql(long_turns, [name])) == len(names))
             link.round_trip_seconds = 0.0
+        for each in visits:
+            each.result()

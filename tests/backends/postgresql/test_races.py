@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from fencedlock._backends.postgresql.schema import DDL
+from tests.backends.postgresql.calls import NEVER_US
 from tests.support.any_server import shared_server
 from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import LockServer
@@ -21,7 +22,6 @@ pytestmark = pytest.mark.slow
 NewSession = Callable[[], Any]
 
 HOUR_US = 3600 * 10**6
-NEVER_US = 2**60
 
 
 @pytest.fixture

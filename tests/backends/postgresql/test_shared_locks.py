@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -12,84 +11,15 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._backends.postgresql.schema import DDL
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from tests.backends.postgresql.calls import EXCLUSIVE, NEVER_US, READ, SECOND_US, WRITE, Calls
 from tests.backends.postgresql.databases import Database, NewPostgreSQL, require_standby, url_of
 from tests.backends.postgresql.test_durability import QUIET, crash
-from tests.backends.postgresql.test_races import HOUR_US, NEVER_US
+from tests.backends.postgresql.test_races import HOUR_US
 from tests.backends.postgresql.test_sweep import WEEK_US, age, names
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually, is_free
-
-SECOND_US = 10**6
-READ, WRITE, EXCLUSIVE = 0, -1, None
-
-
-class Calls:
-    """Calls the SQL functions for the name "k", with a clock that moves only when it is told to."""
-
-    def __init__(self, connection: Any) -> None:
-        self.connection = connection
-        connection.execute(DDL)
-        connection.execute(
-            "CREATE TABLE clock AS SELECT fencedlock.now_v1() AS now_us;"
-            "CREATE OR REPLACE FUNCTION fencedlock.now_v1() RETURNS bigint LANGUAGE sql "
-            "AS 'SELECT now_us FROM public.clock'; SET jit = off"
-        )
-
-    def rows(self, query: str) -> list[Any]:
-        return list(self.connection.execute(query))
-
-    def step_clock(self, by_us: int) -> None:
-        self.connection.execute(f"UPDATE clock SET now_us = now_us + {by_us}")
-
-    def call(self, function: str) -> list[str]:
-        return str(self.rows(f"SELECT fencedlock.{function}")[0][0]).split()
-
-    def acquire(
-        self,
-        claim: str,
-        permits: int | None,
-        *,
-        limit: int = 0,
-        lease_us: int = 10 * SECOND_US,
-        mode: str = "try",
-        bell: int | str = "NULL",
-        min_poll_us: int | str = 0,
-    ) -> list[str]:
-        shared = ""
-        if permits is not EXCLUSIVE:
-            kind = "semaphore" if limit else "rwlock"
-            shared = f", '{kind}', {permits}, {limit}"
-        return self.call(
-            f"acquire_v1('k', NULL, '{claim}', 'h', '{mode}', NULL, {lease_us}, 0, false, "
-            f"{10 * SECOND_US}, {bell}, {min_poll_us}, {NEVER_US}, 0{shared})"
-        )
-
-    def renew(self, claim: str, grant: str, lease_us: int = 10 * SECOND_US) -> list[str]:
-        arguments = f"'k', '{claim}', {grant}, {lease_us}, 0, false, {NEVER_US}"
-        return self.call(f"renew_shared_v1({arguments})")
-
-    def release(
-        self, claim: str, grant: str, *, tombstone_us: int = 0, delay_us: int = 0
-    ) -> list[str]:
-        successor = "'lost'" if delay_us else "NULL"
-        return self.call(
-            f"release_shared_v1('k', NULL, '{claim}', {grant}, {tombstone_us}, {successor}, "
-            f"{delay_us}, false, {NEVER_US})"
-        )
-
-    def withdraw(self, claim: str, tombstone_us: int = 0) -> list[str]:
-        arguments = f"'k', NULL, '{claim}', {tombstone_us}, NULL, false, {NEVER_US}"
-        return self.call(f"withdraw_v1({arguments})")
-
-
-@pytest.fixture
-def calls(database: Database) -> Iterator[Calls]:
-    with database.connect(prepare_threshold=None) as connection:
-        yield Calls(connection)
-
 
 # --- random operations
 
