@@ -9,6 +9,8 @@ Read it in this order:
 - ``refusals.py`` explains errors.
 - ``hosts.py`` finds the primary if the URL has several hosts.
 - ``listener.py`` receives the notifications that wake waiters.
+- ``polling.py`` decides which waiters poll if there are no notifications.
+- ``unconfirmed.py`` makes releases durable after they have returned.
 
 The fence imports ``keys.py``, ``schema.py``, ``refusals.py`` and ``open_checks.py``, so they must
 not need psycopg.

@@ -22,7 +22,7 @@ from fencedlock._backends.postgresql.open_checks import (
     checked_through_any_client,
 )
 from fencedlock._backends.postgresql.polling import Poller, Pollers
-from fencedlock._backends.postgresql.server import WITH_SESSION, Reply, Server
+from fencedlock._backends.postgresql.server import WITH_SESSION, Reply, Server, Statements
 from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import has_reason, was_sent
@@ -294,16 +294,19 @@ class PostgreSQLLock:
 
     def release_sql(self, hold: Hold, deadline_us: int, *, is_durable: bool) -> str:
         """Return the call of ``release_v1`` or ``release_shared_v1``."""
-        return f"{self._release_call(hold)}, {is_durable}, {deadline_us}){self._with_session}"
+        call = self._release_call(hold, is_durable=is_durable)
+        return call(deadline_us) + self._with_session
 
-    def _release_call(self, hold: Hold) -> str:
+    def _release_call(self, hold: Hold, *, is_durable: bool) -> Statements:
+        """Return a request that can be kept, because it does not refer to the hold."""
         function = "release_v1" if hold.claim.shared is None else "release_shared_v1"
         succession_us = _us(hold.succession_seconds(now_seconds())) if hold.successor else 0
-        return (
-            f"SELECT fencedlock.{function}({self._key_and_name}, '{hold.claim_id}', "
+        arguments = (
+            f"{self._key_and_name}, '{hold.claim_id}', "
             f"{hold.server_token}, {hold.claim.backend_state.deadline_us}, "
-            f"{_text(hold.successor)}, {succession_us}"
+            f"{_text(hold.successor)}, {succession_us}, {is_durable}"
         )
+        return lambda deadline_us: f"SELECT fencedlock.{function}({arguments}, {deadline_us})"
 
     def read_release_response(
         self, hold: Hold, value: str, reply: Reply, *, is_durable: bool
@@ -311,7 +314,7 @@ class PostgreSQLLock:
         """Parse the value of ``release_v1``, which is a part of this reply."""
         # Even "lost" needs a confirmation, because an earlier copy may have done the work.
         if self._is_durable and not is_durable:
-            self._unconfirmed.add(hold, self.key, self._release_call(hold), reply)
+            self._unconfirmed.add(hold, self.key, self._release_call(hold, is_durable=True), reply)
         kind, _, detail = value.partition(" ")
         if kind == "lost":
             return NotOurs(ended=int(detail), replayed=reply.is_replayed)

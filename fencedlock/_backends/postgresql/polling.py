@@ -43,7 +43,10 @@ class PollGroup:
         """Remove the claim. Return the id of the waiter that must poll in its place, if any."""
         place = self._places.pop(claim.id, None)
         first = self._first()
-        return first.claim_id if place and first and place.ticket < first.ticket else None
+        if place is None or first is None:
+            return None
+        was_first = place.ticket < first.ticket
+        return first.claim_id if was_first else None
 
     def is_behind_another(self, claim: Claim) -> bool:
         """Return True if an earlier waiter polls for this claim."""

@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
@@ -85,6 +86,14 @@ class Loan:
         return self.is_interrupted or now_seconds() > self.until + CHECK_SECONDS
 
 
+class _Queues(NamedTuple):
+    """The loans that wait for a slot. The queues are served in this order."""
+
+    heartbeat: deque[Loan]
+    urgent: deque[Loan]
+    ordinary: deque[Loan]
+
+
 class Pool:
     """Lends connections to the heartbeat, then to urgent callers, then to the rest, each in order.
 
@@ -108,7 +117,7 @@ class Pool:
         self._slots = [Slot() for _ in range(size)]
         self._loans: list[Loan] = []
         """The loans that have a slot, and some that have ended. Each new loan replaces the list."""
-        self._queues: list[deque[Loan]] = [deque(), deque(), deque()]
+        self._queues = _Queues(deque(), deque(), deque())
         self._waiting: dict[int | None, Loan] = {}
         """Each thread's queued loan, until it is over. Searching the queues would slow a crowd."""
         self.responded_at: float = 0.0
@@ -211,7 +220,7 @@ class Pool:
         """Lend slots to the queued loans, until one of them has to wait."""
         while any(self._queues):
             with self._mutex:
-                queue = self._queues[0] or self._queues[1] or self._queues[2]
+                queue = self._queues.heartbeat or self._queues.urgent or self._queues.ordinary
                 loan = queue[0] if queue else None
             if loan is None or not self._lend(loan, self._choose):
                 return
@@ -229,8 +238,12 @@ class Pool:
             loan.reserve_at = now_seconds() + max(near_seconds, far_seconds)
         self._raise_if_closed()
         if any(self._queues) or not self._lend(loan, self._choose):
-            rank = 0 if is_heartbeat else 1 if loan.is_urgent else 2
-            self._wait_in(self._queues[rank], loan)
+            if is_heartbeat:
+                self._wait_in(self._queues.heartbeat, loan)
+            elif loan.is_urgent:
+                self._wait_in(self._queues.urgent, loan)
+            else:
+                self._wait_in(self._queues.ordinary, loan)
         self._raise_if_closed()
         assert loan.slot is not None
         return loan.slot

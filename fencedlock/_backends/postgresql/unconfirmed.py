@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server
+from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server, Statements
 from fencedlock._core.claims import Hold
 from fencedlock._core.failures import has_reason
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -38,8 +38,8 @@ class _Release(NamedTuple):
     """A release that the server has answered. It does not keep the hold or its owner alive."""
 
     key: str
-    call: str
-    """The call of the SQL function, up to the arguments for the durability and the deadline."""
+    repeat_sql: Statements
+    """The same release, but waiting for the disk."""
     session: str
     answered_at: float
     patience_seconds: float
@@ -50,9 +50,6 @@ class _Release(NamedTuple):
     @property
     def due_at(self) -> float:
         return self.answered_at + min(GRANT_SECONDS, self.patience_seconds)
-
-    def repeat_sql(self, deadline_us: int) -> str:
-        return f"{self.call}, true, {deadline_us})"
 
 
 class UnconfirmedReleases:
@@ -77,12 +74,12 @@ class UnconfirmedReleases:
         """Set the function that has :meth:`maintain` called by a given time."""
         self._maintain_by = maintain_by
 
-    def add(self, hold: Hold, key: str, call: str, reply: Reply) -> None:
+    def add(self, hold: Hold, key: str, repeat_sql: Statements, reply: Reply) -> None:
         """Record a release that has just been answered."""
         now = now_seconds()
         lease_ends_at = max(now + hold.lease_seconds, hold.lasts_until)
         expires_at = lease_ends_at + self._server.lock_delay_seconds
-        release = _Release(key, call, reply.session, now, hold.lease_seconds / 3, expires_at)
+        release = _Release(key, repeat_sql, reply.session, now, hold.lease_seconds / 3, expires_at)
         self._releases.add(release)
         self._maintain_by(release.due_at)
 
