@@ -179,8 +179,25 @@ class Interrupt(_AtPlace):
         super().__init__(number)
         self.kind = kind
 
+    def _pass(self, frame: FrameType) -> None:
+        if self._left == 1 and _would_break_a_destructor(frame):
+            return  # The exception is raised at the next place instead.
+        super()._pass(frame)
+
     def _happen(self) -> None:
         raise self.kind
+
+
+def _would_break_a_destructor(frame: FrameType) -> bool:
+    """Return True while psycopg, without its binary wheel, wraps or frees an object of libpq.
+
+    An exception there makes psycopg's destructor fail, which pytest reports as an error.
+    """
+    return any(
+        each.f_code.co_name in ("__init__", "__del__")
+        and each.f_globals.get("__name__") == "psycopg.pq.pq_ctypes"
+        for each, _line in traceback.walk_stack(frame)
+    )
 
 
 class TwoInterrupts(Interrupt):

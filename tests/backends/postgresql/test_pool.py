@@ -81,6 +81,10 @@ def test_slow_requests_occupy_their_share_and_a_renewal_passes_them(
             threads.submit(client.ping)
         link.wait_for(lambda: len(link.held) == requests)
         eventually(lambda: len(pool_of(client)._queued()) == 6 - requests)
+        for loan in pool_of(client)._queued():
+            loan.reserve_at = 0.0  # However long they wait, the last connection is not for them.
+        pool_of(client)._serve()
+        assert len(pool_of(client)._queued()) == 6 - requests
         lock.renew()
         assert len(link.held) == requests
         assert len(database.sessions()) == requests + 1
@@ -246,7 +250,6 @@ def test_a_handler_passes_a_request_that_is_leaving_the_queue(
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Exception ignored.*PG.*__del__")  # psycopg in pure Python
 def test_an_interrupted_request_passes_its_connection_on_at_once(
     postgresql: PostgreSQLLockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
