@@ -6,7 +6,7 @@
 # 3.12 keep after the thread has ended. grpcio 1.70.0 does not do this.
 #
 # For fencedlock: the older version of CPython's test_thread_leak counts threads, and fails on etcd
-# (tests/contract/test_cpython.py).
+# (tests/contract/test_cpython_threading_suite.py).
 #
 # Needs Python 3.11 or 3.12. Output seen on 3.11:
 #   1.70.0: 0 dummy threads

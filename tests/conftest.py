@@ -173,7 +173,7 @@ def database_server(request: pytest.FixtureRequest) -> Callable[[str], DatabaseS
 
 @pytest.fixture(params=SERVER_KINDS)
 def server_kind(request: pytest.FixtureRequest) -> str:
-    """A kind of lock server on which the contract runs. tests/contract/test_lock.py runs on more
+    """A kind of lock server on which the contract runs. tests/contract/test_rlock.py runs on more
     kinds, and ``FENCEDLOCK_SERVERS="sentinel cluster/valkey"`` runs the whole contract on others.
     """
     return str(request.param)

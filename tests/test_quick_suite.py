@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
 from tests.support import quick
-
-ROOT = Path(__file__).parents[1]
+from tests.support.programs import ROOT
 
 
 @pytest.mark.parametrize("entry", sorted(quick.ENTRIES))

@@ -8,7 +8,7 @@ The queue of an ``RLock`` has room for one member. A release may pass the lock d
 claim in the backlog, its *heir*, with a token that is higher by one. The holds that share one grant
 of the server in this way are a *batch*. During a batch, the queue takes no new member, because its
 request would be wasted. The idea is lock cohorting (Dice, Marathe and Shavit, 2012), and
-``tests/models/batch.py`` has a model.
+``tests/tools/models/batch.py`` has a model.
 
 All state is changed in this module. The members and the backlog are changed under ``STATE_MUTEX``.
 The remaining fields are hints, which are assigned without a mutex. Decision 19 has the

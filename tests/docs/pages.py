@@ -20,7 +20,8 @@ from pathlib import Path
 from textwrap import dedent
 from typing import NamedTuple
 
-ROOT = Path(__file__).parents[2]
+from tests.support.programs import ROOT
+
 DOCS = ROOT / "docs"
 TIMEOUT_SECONDS = 120
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import csv
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.programs import ROOT
+
 COMPARED = ["Redis: fencedlock RLock", "Redis: redis-py Lock", "Redis: python-redis-lock"]
 """The rows of the overview that are the columns of the README's table."""
 

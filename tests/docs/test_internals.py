@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from tests.docs.pages import DOCS, ROOT, named_block
+from tests.docs.pages import DOCS, named_block
+from tests.support.programs import ROOT
 from tests.support.servers import has_redis_server
 
 pytestmark = [

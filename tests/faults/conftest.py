@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.run import Report, Run, prepared_stores, why_not
-from tests.faults.targets import TARGETS
 from tests.support.databases import DatabaseServer
+from tests.tools.faults.run import Report, Run, prepared_stores, why_not
+from tests.tools.faults.targets import TARGETS
 
 
 @pytest.fixture

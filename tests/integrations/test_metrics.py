@@ -24,10 +24,11 @@ from fencedlock._runtime import statistics
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
+from tests.support.programs import ROOT
 from tests.support.servers import free_port, start_server
 from tests.support.waiting import eventually
 
-FOLDER = Path(__file__).parents[2] / "docs" / "metrics"
+FOLDER = ROOT / "docs" / "metrics"
 
 
 def total(client: Client, name: str, **labels: str) -> float:

@@ -6,9 +6,10 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from pathlib import Path
 
 import pytest
+
+from tests.support.programs import ROOT
 
 pytest.importorskip("frontrun", reason="frontrun is not installed")
 
@@ -19,7 +20,7 @@ def test_any_order_of_steps_is_right() -> None:
     assert program is not None
     done = subprocess.run(
         [program, sys.executable, "-m", "tests.runtime.interleavings"],
-        cwd=Path(__file__).parents[2],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,

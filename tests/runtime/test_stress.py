@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 import fencedlock
-from tests.runtime import stress
 from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import ServerOf
 from tests.support.servers import RedisServer
+from tests.tools import stress
 
 
 @pytest.mark.parametrize(

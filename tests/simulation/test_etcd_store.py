@@ -18,8 +18,8 @@ pytest.importorskip("grpc", reason="grpcio is not installed")
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import OLDEST_FIRST, messages
 from fencedlock.errors import BackendError
-from tests.simulation.etcd_store import EtcdStore, RefusedError
 from tests.support.etcd_servers import any_etcd
+from tests.tools.simulation.etcd_store import EtcdStore, RefusedError
 
 keys = st.sampled_from([b"a", b"b", b"c"])
 ends = st.sampled_from([b"", b"b", b"d", b"d"])

@@ -14,8 +14,8 @@ from tests.support.servers import RedisServer
 
 pytest.importorskip("lupa", reason="lupa is not installed")
 
-from tests.simulation.redis_scripts import lua_scripts
-from tests.simulation.redis_store import RedisStore
+from tests.tools.simulation.redis_scripts import lua_scripts
+from tests.tools.simulation.redis_store import RedisStore
 
 MAX_TTL_ERROR_MS = 60_000
 _prefixes = itertools.count()

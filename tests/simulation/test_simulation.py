@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -17,9 +16,10 @@ pytest.importorskip("lupa", reason="lupa is not installed")
 pytest.importorskip("greenlet", reason="greenlet is not installed")
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-from tests.faults.plants import OF_ONE_SERVER
-from tests.simulation import etcd_plants
 from tests.support.everyday import runs_all
+from tests.support.programs import ROOT
+from tests.tools.faults.plants import OF_ONE_SERVER
+from tests.tools.simulation import etcd_plants
 
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
 MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))
@@ -41,8 +41,8 @@ OF_STORES = {"check after the read"}
 def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run simulations in a process of their own, because they replace the clock of the library."""
     return subprocess.run(
-        [sys.executable, "-m", "tests.simulation", *arguments],
-        cwd=Path(__file__).parents[2],
+        [sys.executable, "-m", "tests.tools.simulation", *arguments],
+        cwd=ROOT,
         env=os.environ | environment,
         capture_output=True,
         text=True,

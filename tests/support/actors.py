@@ -10,8 +10,8 @@ from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
-from tests.faults.tasks import Loop, Task
 from tests.support.waiting import eventually
+from tests.tools.faults.tasks import Loop, Task
 
 ROLES = ["permit", "reader", "writer", "term"]
 

@@ -1,7 +1,7 @@
 """Processes that tests under Wine start on the Linux around it, because Windows has no Redis.
 
-Each process has a connection of its own to ``python -m tests.wine``, which carries out the calls,
-and kills the process when the connection closes.
+Each process has a connection of its own to ``python -m tests.tools.wine``, which carries out the
+calls, and kills the process when the connection closes.
 """
 
 from __future__ import annotations

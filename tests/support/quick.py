@@ -14,27 +14,32 @@ import pytest
 PROMISES = {
     # The guarantees of docs/concepts/guarantees.rst.
     "Mutual exclusion": [
-        "contract/test_lock.py",
-        "contract/test_cpython.py",
-        "asyncio/test_locks.py",
+        "contract/test_rlock.py",
+        "contract/test_cpython_threading_suite.py",
+        "asyncio/test_async_locks.py",
     ],
-    "Increasing tokens": ["contract/test_tokens.py"],
+    "Increasing tokens": ["contract/test_increasing_tokens.py"],
     "No silent loss": [
-        "contract/test_tokens.py::test_a_frozen_holder_knows_when_it_wakes_and_harms_nobody",
-        "contract/test_at_risk.py::test_a_lock_that_is_released_at_risk_is_safe",
+        "contract/test_increasing_tokens.py::test_a_frozen_holder_knows_when_it_wakes_and_harms_nobody",
+        "contract/test_at_risk_callbacks.py::test_a_lock_that_is_released_at_risk_is_safe",
     ],
     "Recovery from crashes": [
-        "contract/test_fairness.py::test_a_killed_holder_delays_by_its_remaining_lease",
-        "contract/test_takeover.py",
+        "contract/test_fair_lock.py::test_a_killed_holder_delays_by_its_remaining_lease",
+        "contract/test_crash_recovery.py",
     ],
     "Released locks become free": [
-        "backends/postgresql/test_releases.py::test_the_next_grant_confirms_a_release",
-        "backends/postgresql/test_releases.py::test_one_request_confirms_many_releases",
+        "backends/postgresql/test_unconfirmed_releases.py::test_the_next_grant_confirms_a_release",
+        "backends/postgresql/test_unconfirmed_releases.py::test_one_request_confirms_many_releases",
     ],
-    "Kept and detached locks end on time": ["contract/test_keep.py", "contract/test_detach.py"],
-    "Safe retries": ["contract/test_packets.py"],
-    "Order of arrival": ["contract/test_fairness.py"],
-    "Checked transactions finish first (PostgreSQL only)": ["fencing/test_postgresql_locks.py"],
+    "Kept and detached locks end on time": [
+        "contract/test_release_with_keep.py",
+        "contract/test_detach.py",
+    ],
+    "Safe retries": ["contract/test_safe_retries.py"],
+    "Order of arrival": ["contract/test_fair_lock.py"],
+    "Checked transactions finish first (PostgreSQL only)": [
+        "fencing/test_postgresql_lock_fence.py"
+    ],
     # The features of README.md.
     "Fences": [
         "fencing/test_sqlite.py",
@@ -44,10 +49,10 @@ PROMISES = {
         "fencing/test_etcd.py",
     ],
     "Semaphores, read-write locks and elections": [
-        "contract/test_shared_locks.py",
-        "contract/test_shared_tokens.py",
-        "contract/test_election.py",
-        "backends/postgresql/test_shared_locks.py",
+        "contract/test_semaphore.py",
+        "contract/test_shared_lock_tokens.py",
+        "contract/test_leader_election.py",
+        "backends/postgresql/test_shared_lock_rows.py",
     ],
     "Sentinel, Cluster and quorum": [
         "backends/redis/test_sentinel.py::test_a_ready_client_of_the_master_is_watched_too",
@@ -65,7 +70,7 @@ PROMISES = {
         "cli/test_commands.py::test_the_command_gets_the_token_and_the_input_and_gives_its_status",
         "cli/test_commands.py::test_an_operator_finds_a_lock_and_breaks_it",
         "integrations/test_metrics.py",
-        "testing/test_plugin.py::test_a_mark_covers_the_set_up_and_teardown_of_its_class",
+        "testing/test_pytest_plugin.py::test_a_mark_covers_the_set_up_and_teardown_of_its_class",
     ],
     "Drop-in replacements": ["compat/test_drop_ins.py"],
 }

@@ -36,7 +36,7 @@ POSIX_ONLY = {
 
 SKIPPED: dict[str, tuple[str, ...]] = {
     FORK: (
-        "tests/environments/test_copies_of_processes.py",
+        "tests/environments/test_fork_from_c.py",
         "*::test_a_copy_does_not_wait_for_the_callbacks_of_its_original",
         "*::test_reinit_unlocks_the_mutex_*",
         "*::test_the_import_names_a_method_that_rlock_has_lost?_at_fork_reinit]",
@@ -44,8 +44,8 @@ SKIPPED: dict[str, tuple[str, ...]] = {
         "*::test_memory_warns_once_in_a_child_process?fork*",
     ),
     SIGNALS: (
-        "tests/faults/test_runs.py",
-        "tests/faults/test_plants.py",
+        "tests/faults/test_fault_injection.py",
+        "tests/faults/test_planted_bugs.py",
         "tests/runtime/test_stress.py",
     ),
     UNIX_SOCKETS: ("*[[]*unix*]", "*::test_a_missing_socket"),
@@ -63,7 +63,7 @@ SKIPPED: dict[str, tuple[str, ...]] = {
     ),
     RUN: ("tests/cli/test_demo.py", "*::test_the_commands?demo]", "*::test_the_commands?run *"),
     PROC: (
-        "tests/contract/test_takeover.py",
+        "tests/contract/test_crash_recovery.py",
         "tests/testing/test_one_of.py::*killed*",
         "*::test_a_killed_process_keeps_nothing*-holder]",
     ),

@@ -8,7 +8,6 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
-from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import cast
 from unittest import mock
@@ -21,6 +20,7 @@ from fencedlock._backends.etcd.connections import STATUS, _endpoint_of
 from fencedlock._platform.interrupts import Mutex, is_owned
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import NewEtcd
+from tests.support.programs import ROOT
 
 
 class TestInstalledGrpc:
@@ -113,7 +113,7 @@ def run_in_new_process(program: str, *arguments: str) -> None:
     """Run a program in a process in which no other test has left gRPC running."""
     subprocess.run(
         [sys.executable, "-W", "ignore", "-c", program, *arguments],
-        cwd=Path(__file__).parents[3],
+        cwd=ROOT,
         check=True,
         timeout=60,
     )

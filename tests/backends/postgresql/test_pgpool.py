@@ -13,7 +13,7 @@ import pytest
 from fencedlock._cli import main
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from tests.backends.postgresql.test_schema import exercise
-from tests.fencing.test_postgresql_lock_drivers import done, each_driver, opened
+from tests.fencing.test_postgresql_lock_fence_drivers import done, each_driver, opened
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PgpoolServer, PostgreSQLLockServer
 

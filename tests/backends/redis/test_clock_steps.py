@@ -12,11 +12,11 @@ import pytest
 import fencedlock
 from fencedlock._backends.redis.quorum import lock as quorum_lock
 from tests.backends.redis.test_quorum import has_all, url_of
-from tests.faults.clocks import WallClock, why_not
 from tests.support.any_server import make_server
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
+from tests.tools.faults.clocks import WallClock, why_not
 
 STEP_SECONDS = 300
 YEAR_SECONDS = 365 * 86400

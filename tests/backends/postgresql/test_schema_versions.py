@@ -1,0 +1,86 @@
+"""An old client leaves a newer schema alone. See ``tests/backends/test_format_versions.py``."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg
+import pytest
+
+import fencedlock
+from fencedlock._backends.postgresql.schema import DDL, GRANTS
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from tests.backends.postgresql.databases import Database
+from tests.backends.postgresql.test_schema_upgrades import next_release
+from tests.support.contenders import visit
+from tests.support.fixture_types import Connect
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+CONVERT = "CREATE OR REPLACE VIEW fencedlock.format AS SELECT 2 AS format"
+FUNCTIONS = (
+    "SELECT xmin::text || proname FROM pg_proc"
+    " WHERE pronamespace = 'fencedlock'::regnamespace ORDER BY oid"
+)
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+def test_old_functions_are_not_installed_in_a_newer_format(
+    is_owner: bool, database: Database, connect: Connect
+) -> None:
+    role = "postgres" if is_owner else database.new_role()
+    database.sql(DDL)
+    database.sql(GRANTS.format(role=role))
+    database.sql(CONVERT)
+    database.sql("DROP FUNCTION fencedlock.acquire_v1, fencedlock.check_format_v1")
+    before = database.sql(FUNCTIONS)
+    with pytest.raises(fencedlock.BackendMisconfiguredError, match=r"format 2.*upgrade fencedlock"):
+        connect(database.url(role)).RLock("x").acquire()
+    with pytest.raises(psycopg.Error, match="format 2: upgrade fencedlock"):
+        database.sql(DDL)
+    assert database.sql(FUNCTIONS) == before
+
+
+def test_a_newer_revision_is_used_and_not_replaced(database: Database, connect: Connect) -> None:
+    database.sql(DDL)
+    database.sql(next_release(DDL))
+    before = database.sql(FUNCTIONS)
+    with database.connect(options="-c search_path=own") as db, db.transaction():
+        db.execute(DDL)
+        assert db.execute("SHOW search_path").fetchall() == [("own",)]
+    assert visit(connect(database.url()).RLock("x"))
+    assert database.sql(FUNCTIONS) == before
+    assert database.sql("SELECT fencedlock.revision()") == [2]
+
+
+def test_an_operation_that_overlaps_the_conversion_is_refused(
+    database: Database, connect: Connect
+) -> None:
+    lock = connect(database.url(), socket_timeout=60, ttl=600).RLock("x")
+    token = visit(lock)
+    with ThreadPoolExecutor() as threads, database.connect() as migration:
+        with migration.transaction():
+            migration.execute(CONVERT)
+            attempt = threads.submit(lock.acquire)
+            eventually(lambda: database.sessions("wait_event = 'relation'"))
+        with pytest.raises(fencedlock.BackendMisconfiguredError, match="upgrade fencedlock"):
+            attempt.result()
+    assert database.sql("SELECT token FROM fencedlock.locks") == [int(token)]
+
+
+def test_no_checked_transaction_overlaps_the_conversion(
+    database: Database, connect: Connect
+) -> None:
+    client = connect(database.url(), ttl=600)
+    fence = PostgreSQLLockFence(client)
+    with client.RLock("x") as token, database.connect() as db:
+        with db.transaction():
+            fence.check(db, token)
+            with pytest.raises(psycopg.errors.LockNotAvailable):
+                database.sql(f"SET lock_timeout = 1; {CONVERT}")
+        with db.transaction(force_rollback=True):
+            db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            database.sql(CONVERT)
+            with pytest.raises(psycopg.Error, match="upgrade fencedlock"):
+                fence.check(db, token)

@@ -1,0 +1,141 @@
+"""The response class of ``docs/howto/streams.rst``, in uvicorn, with clients that leave early.
+
+``pytest -s --all tests/docs/test_streams_page.py`` shows how soon the permits are free.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages import DOCS, named_block
+from tests.support.fixture_types import Connect, NewServer
+from tests.support.programs import ROOT
+from tests.support.servers import LockServer, free_port
+from tests.support.waiting import eventually, is_free
+
+PAGE = DOCS / "howto" / "streams.rst"
+REQUESTS = 200
+WORKERS = 2
+PERMITS = 4
+
+pytest.importorskip("fastapi", reason="fastapi is not installed")
+pytestmark = pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here")
+
+APP = f"""
+import asyncio, contextlib, gc, os, time
+import fastapi, fencedlock
+from streaming import ClosingResponse
+
+gc.disable()  # as in an idle process
+app = fastapi.FastAPI()
+events = open("events", "ab", buffering=0)
+
+@contextlib.contextmanager
+def recorded():
+    events.write(b"1 %d\\n" % os.getpid())
+    try:
+        yield
+    finally:
+        events.write(b"-1 %d\\n" % os.getpid())
+
+def chunks(count):
+    with recorded():
+        for _ in range(count):
+            yield "*"
+            time.sleep(0.01)
+
+def statement(count):
+    with fencedlock.Semaphore("llm", {PERMITS}).permit():
+        yield from chunks(count)
+
+blocking = fencedlock.limited("llm", {PERMITS})(chunks)
+
+@fencedlock.limited("llm", {PERMITS})
+async def asynchronous(count):
+    with recorded():
+        for _ in range(count):
+            yield "*"
+            await asyncio.sleep(0.01)
+
+@app.get("/{{form}}/{{count}}")
+async def stream(form: str, count: int):
+    return ClosingResponse(globals()[form](count))
+"""
+
+
+@pytest.fixture
+def lock_server(new_server: NewServer) -> LockServer:
+    server: LockServer = new_server()
+    return server
+
+
+@pytest.fixture
+def port(lock_server: LockServer, tmp_path: Path) -> Iterator[int]:
+    """Runs the application, and checks afterwards that it has logged no exception."""
+    (tmp_path / "streaming.py").write_text(named_block(PAGE, "streams-response"))
+    (tmp_path / "service.py").write_text(APP)
+    port, log = free_port(), tmp_path / "log"
+    options = f"--port {port} --workers {WORKERS} --no-access-log --timeout-graceful-shutdown 5"
+    options += " --timeout-worker-healthcheck 120"
+    with log.open("w") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "uvicorn", "service:app", *options.split()],
+            cwd=tmp_path,
+            env=os.environ | {"FENCEDLOCK_URL": lock_server.url, "PYTHONPATH": str(ROOT)},
+            stderr=output,
+            start_new_session=True,
+        )
+    try:
+        eventually(lambda: log.read_text().count("startup complete") == WORKERS)
+        yield port
+        assert "Traceback" not in log.read_text()
+    finally:
+        os.killpg(process.pid, 9)
+        process.wait()
+
+
+async def request(port: int, form: str, number: int) -> None:
+    """Read a short stream to its end, or leave an endless one before or after its first chunk."""
+    leaves = number % 2
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    count = 10**9 if leaves else 5
+    writer.write(f"GET /{form}/{count} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+    if leaves:
+        await reader.readuntil(b"200 OK" if number % 10 == 1 else b"*")
+    else:
+        assert (await reader.read()).count(b"*") == count
+    writer.close()
+    await writer.wait_closed()
+
+
+@pytest.mark.slow
+def test_streams_keep_to_their_limit_and_free_their_permits(
+    port: int, lock_server: LockServer, connect: Connect, tmp_path: Path
+) -> None:
+    client = connect(lock_server.url)
+
+    async def crowd(form: str) -> None:
+        async with asyncio.timeout(90):
+            await asyncio.gather(*[request(port, form, number) for number in range(REQUESTS)])
+
+    for form in ("blocking", "asynchronous", "statement"):
+        (tmp_path / "events").write_text("")
+        asyncio.run(crowd(form))
+        ended_at = time.monotonic()
+        eventually(lambda: is_free(client, "llm"))
+        seconds = time.monotonic() - ended_at
+        events = [line.split() for line in (tmp_path / "events").read_text().splitlines()]
+        running = list(itertools.accumulate(int(change) for change, _ in events))
+        workers = len({pid for _, pid in events})
+        print(f"{form}: {workers} workers, up to {max(running)} streams, free in {seconds:.2f} s")
+        assert 1 < max(running) <= PERMITS
+        assert running[-1] == 0

@@ -1,0 +1,118 @@
+"""What the child of a fork keeps of its parent."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.programs import ROOT
+from tests.support.servers import RedisServer
+
+FORKED = """
+import gc, os, threading, weakref
+import fencedlock
+
+kept = [threading.Thread(target=int)]
+kept[0].start()
+kept[0].join()
+seen = weakref.ref(kept[0])
+pid = os.fork()
+if pid:
+    raise SystemExit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+kept.clear()
+gc.collect()
+os._exit(seen() is not None)
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")
+def test_a_child_of_python_s_own_fork_lets_go_of_threads() -> None:
+    """Thread objects have to live for ever only after a fork in C.
+
+    There their end would kill the child.
+    """
+    assert subprocess.run([sys.executable, "-c", FORKED], check=False, timeout=60).returncode == 0
+
+
+REFUSED = """
+import os, fencedlock
+
+try:
+    fencedlock.connect(object())
+except fencedlock.ConfigurationError:  # its traceback keeps the half-made client alive
+    if not os.fork():
+        os._exit(0)
+    print(os.wait()[1], end="")
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")
+def test_a_fork_does_not_meet_a_client_that_could_not_be_made() -> None:
+    command = [sys.executable, "-c", REFUSED]
+    assert subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=60) == b"0"
+
+
+DURING_FIRST_USE = """
+import os, signal, sys, threading, fencedlock
+from fencedlock._backends.redis.scripts import SharedLockScripts
+
+semaphore = fencedlock.connect(sys.argv[1]).Semaphore(sys.argv[2], 2)
+make, is_making, parent = SharedLockScripts.__init__, threading.Event(), os.getpid()
+
+def make_slowly(*arguments):
+    if os.getpid() == parent:
+        is_making.set()
+        threading.Event().wait()
+    make(*arguments)
+
+SharedLockScripts.__init__ = make_slowly
+threading.Thread(target=semaphore.acquire, daemon=True).start()
+is_making.wait()
+if not os.fork():
+    signal.alarm(30)
+    with semaphore:
+        pass
+    os._exit(0)
+os._exit(os.wait()[1] != 0)
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")
+def test_a_fork_during_the_first_use_of_a_semaphore_does_not_hang_the_child(
+    server: RedisServer, name: str
+) -> None:
+    command = [sys.executable, "-c", DURING_FIRST_USE, server.url, name]
+    assert subprocess.run(command, timeout=90).returncode == 0
+
+
+INTERRUPTED_RESET = """
+import contextlib, itertools
+from fencedlock._platform import process
+from fencedlock._platform.interrupts import is_owned
+from tests.support.interrupts import Interrupt, TimeLimit
+
+for number in itertools.count(1):
+    process.initialized[0] = 0  # as after a fork from C
+    interrupt = Interrupt(number, TimeLimit)
+    with contextlib.suppress(TimeLimit):
+        interrupt.run(process.reset_if_forked)
+    assert not is_owned(process._resetting), interrupt.where
+    if not interrupt.came:
+        break
+assert number > 5
+"""
+
+
+def test_no_interrupt_of_the_reset_after_a_fork_leaves_its_mutex_locked() -> None:
+    ran = subprocess.run(
+        [sys.executable, "-c", INTERRUPTED_RESET],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert ran.returncode == 0, ran.stderr

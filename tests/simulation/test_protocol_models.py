@@ -1,0 +1,135 @@
+"""The model of the protocol keeps its promises, needs its rules, and does what the scripts do.
+
+``FENCEDLOCK_MODEL_STATES=10000000 pytest tests/simulation/test_protocol_models.py`` searches all
+states.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from typing import Any
+
+import pytest
+
+from tests.simulation.test_simulation import simulation
+from tests.support.programs import ROOT
+from tests.tools.models import (
+    batch,
+    etcd_lease,
+    etcd_lock,
+    postgresql_lock,
+    postgresql_shared_lock,
+    quorum_lock,
+    redis_lock,
+)
+from tests.tools.models.search import Model, model_of, search
+
+STORIES = ROOT / "docs" / "model" / "stories"
+MAX_STATES = int(os.environ.get("FENCEDLOCK_MODEL_STATES", "30000"))
+MODELS: dict[str, Any] = {
+    "redis": redis_lock,
+    "etcd": etcd_lock,
+    "etcd-lease": etcd_lease,
+    "quorum": quorum_lock,
+    "batch": batch,
+    "postgresql": postgresql_lock,
+    "postgresql-shared": postgresql_shared_lock,
+}
+BACKENDS = pytest.mark.parametrize("backend", MODELS)
+
+
+def asked_for(backend: str, arguments: list[str]) -> Model:
+    """Return the model that a command with these arguments searches."""
+    module = MODELS[backend]
+    return model_of(module.Model, module.RULES, module.FAULTS, arguments)[0]
+
+
+@pytest.mark.slow
+@BACKENDS
+@pytest.mark.parametrize(
+    "arguments", ["", "--faults {all}", "--contenders 3", "--faults= --contenders 3"]
+)
+@pytest.mark.timeout(300 + MAX_STATES / 1000)
+def test_no_promise_is_broken(backend: str, arguments: str) -> None:
+    arguments = arguments.format(all=",".join(MODELS[backend].FAULTS))
+    found = search(asked_for(backend, arguments.split()), MAX_STATES)
+    assert not found.damage, found
+    assert found.is_complete or found.states > MAX_STATES
+
+
+@pytest.mark.slow
+@BACKENDS
+@pytest.mark.timeout(600)  # enough on a busy machine
+def test_a_calm_world_with_two_contenders_is_searched_to_the_end(backend: str) -> None:
+    found = search(asked_for(backend, ["--faults="]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+def test_all_faults_with_three_contenders_are_searched_to_the_end_on_postgresql() -> None:
+    faults = ",".join(postgresql_lock.FAULTS)
+    found = search(asked_for("postgresql", ["--contenders", "3", "--faults", faults]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_all_faults_with_three_contenders_are_searched_to_the_end_for_shared_locks() -> None:
+    found = search(postgresql_shared_lock.Model(3, "", postgresql_shared_lock.FAULTS), 400_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+def test_all_faults_with_two_contenders_are_searched_to_the_end_on_etcd() -> None:
+    found = search(asked_for("etcd", ["--faults", ",".join(etcd_lock.FAULTS)]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cast", etcd_lock.CASTS, ids=", ".join)
+@pytest.mark.parametrize("fault", etcd_lock.FAULTS)
+def test_each_fault_with_three_contenders_is_searched_to_the_end_on_etcd(
+    cast: tuple[str, ...], fault: str
+) -> None:
+    found = search(etcd_lock.Model(3, "", [fault], [cast]), 200_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.parametrize(
+    ("backend", "rule"),
+    [(backend, rule) for backend, module in MODELS.items() for rule in module.RULES],
+)
+def test_each_rule_closes_a_way_to_damage(backend: str, rule: str) -> None:
+    """With the rule, the same steps lead elsewhere, or are impossible."""
+    command, *steps, end = (STORIES / backend / f"{rule}.txt").read_text().splitlines()
+    arguments = shlex.split(command)[4:]
+    damages = {}
+    for without in (rule, ""):
+        model = asked_for(backend, [*arguments, "--without", without] if without else arguments[2:])
+        worlds = {model.first}
+        for step in steps:
+            wanted = re.sub(r"^ *\d+\. ", "", step)
+            worlds = {
+                after for world in worlds for text, after in model.steps(world) if text == wanted
+            }
+        damages[without] = {model.damage_of(world) for world in worlds} - {""}
+    assert damages == {rule: {end.partition(": ")[0]}, "": set()}
+
+
+@pytest.mark.slow
+def test_a_script_that_does_something_else_is_found() -> None:
+    pytest.importorskip("lupa", reason="lupa is not installed")
+    pytest.importorskip("greenlet", reason="greenlet is not installed")
+    done = simulation(
+        *("redis", "--seed", "1", "--runs", "5", "--nemeses", "delay", "--first", "--model"),
+        *("--plant", "last come, first served"),
+    )
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "the model can't do this: " in done.stdout

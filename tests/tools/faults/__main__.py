@@ -1,0 +1,192 @@
+"""Let nemeses loose on real servers, each alone and all together, and judge what the contenders
+wrote down.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import random
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.databases import PostgreSQLServer
+from tests.tools.faults import crowds
+from tests.tools.faults.nemeses import Nemesis
+from tests.tools.faults.plants import PLANTS
+from tests.tools.faults.report import write_table
+from tests.tools.faults.run import Report, Run, prepared_stores, why_not
+from tests.tools.faults.targets import DEPLOYMENTS, TARGETS
+from tests.tools.faults.targets.base import Target
+
+ALONE_FRACTION = 0.4
+TOGETHER_SECONDS = 60.0
+
+
+class Plan(NamedTuple):
+    """One run that is to be made."""
+
+    target: Target
+    nemeses: tuple[Nemesis, ...]
+    seconds: float
+    seed: int
+    shared_locks: bool
+
+
+def main() -> int:
+    """Do the runs. Return the exit status, which is 1 if a promise was broken."""
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.faults", description=__doc__)
+    parser.add_argument(
+        "target",
+        choices=[*TARGETS, "deployments"],
+        help="lock servers to run on, or 'deployments' for a run with all faults on each",
+    )
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=60.0,
+        help="time for each target, without the starts and ends of runs (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--seed", type=int, default=1, help="seed of all random choices (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--nemeses",
+        default="",
+        metavar="A,B",
+        help="make one run with these, or with 'all', instead of each alone and all together",
+    )
+    parser.add_argument(
+        "--report",
+        type=Path,
+        metavar="FILE",
+        help="write the results of the runs as a CSV table",
+    )
+    parser.add_argument(
+        "--keep", action="store_true", help="also keep the folders of runs without violations"
+    )
+    parser.add_argument(
+        "--plant", choices=PLANTS, default="", help="plant this bug in the contenders' library"
+    )
+    parser.add_argument(
+        "--model",
+        action="store_true",
+        help="compare each step of a Redis server with tests/tools/models (slows the server down)",
+    )
+    parser.add_argument("--threads", type=int, default=2, help="threads, and tasks, of a process")
+    parser.add_argument(
+        "--shared-locks", action="store_true", help="semaphores, readers and leaders"
+    )
+    parser.add_argument("--crowded", action="store_true", help="treat a few waiters as a crowd")
+    parser.add_argument(
+        "--slow-links",
+        action="store_true",
+        help="make one run with round trips of 30 to 300 ms, forced releases and any --nemeses",
+    )
+    options = parser.parse_args()
+    if options.slow_links and options.target.startswith(("sentinel", "cluster", "deployments")):
+        parser.error("--slow-links does not work with Sentinel and Cluster, which bypass the links")
+    logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
+    if options.crowded:
+        os.environ[crowds.VARIABLE] = "1"
+    reports: list[Report] = []
+    with tempfile.TemporaryDirectory(prefix="flpg") as database_folder:
+        database = PostgreSQLServer(Path(database_folder))
+        try:
+            for target, nemeses, seconds, seed, shared_locks in _plan(options):
+                stores = prepared_stores(target.folder, database.new_database())
+                run = Run(
+                    target,
+                    nemeses,
+                    seed,
+                    target.folder,
+                    stores,
+                    plant=options.plant,
+                    threads=options.threads,
+                    shared_locks=shared_locks,
+                    slow_links=options.slow_links,
+                )
+                if options.model:
+                    run.compare_with_model()
+                report = run.last(seconds)
+                print(report.line(), flush=True)
+                if report.slow_links is not None:
+                    print(f"  slow links: {report.slow_links.line()}", flush=True)
+                for violation in report.violations:
+                    print(f"  {violation.rule}: {violation.text}\n  in {report.folder}", flush=True)
+                if not report.violations and not options.keep:
+                    shutil.rmtree(target.folder)
+                reports.append(report)
+                if options.report is not None:
+                    write_table(reports, options.report)
+        finally:
+            database.stop()
+    return 1 if any(report.violations for report in reports) else 0
+
+
+def _plan(options: argparse.Namespace) -> Iterator[Plan]:
+    if options.target != "deployments":
+        yield from _plan_for(options.target, options.nemeses, options.shared_locks, options)
+        return
+    for kind in DEPLOYMENTS:
+        yield from _plan_for(kind, "all", False, options)
+        if kind != "quorum":  # it has no shared locks
+            yield from _plan_for(kind, "all", True, options)
+
+
+def _plan_for(
+    kind: str, names: str, shared_locks: bool, options: argparse.Namespace
+) -> Iterator[Plan]:
+    def target() -> Target:
+        return TARGETS[kind](Path(tempfile.mkdtemp(prefix="flrun")))
+
+    first = target()
+    possible = []
+    for nemesis in first.nemeses:
+        reason = why_not(first, nemesis.name)
+        if reason is None:
+            possible.append(nemesis)
+        else:
+            print(f"without {nemesis.name}: {reason}")
+    if names or options.slow_links:
+        wanted = names.split(",")
+        chosen = tuple(nemesis for nemesis in possible if nemesis.name in wanted)
+        if wanted == ["all"]:
+            chosen = together(possible, random.Random(options.seed))
+        yield Plan(first, chosen, options.seconds, options.seed, shared_locks)
+        return
+    shutil.rmtree(first.folder)
+    alone_seconds = ALONE_FRACTION * options.seconds / len(possible)
+    for nemesis in possible:
+        yield Plan(target(), (nemesis,), alone_seconds, options.seed, shared_locks)
+    rest = (1 - ALONE_FRACTION) * options.seconds
+    rounds = max(1, round(rest / TOGETHER_SECONDS))
+    for number in range(rounds):
+        chosen = together(possible, random.Random(f"{options.seed} {number}"))
+        yield Plan(target(), chosen, rest / rounds, options.seed + number, shared_locks)
+
+
+def together(nemeses: list[Nemesis], rng: random.Random) -> tuple[Nemesis, ...]:
+    """Return all nemeses, without those that the documentation does not promise to survive together
+    with another one.
+    """
+    chosen: list[Nemesis] = []
+    for nemesis in rng.sample(nemeses, len(nemeses)):
+        if not any(
+            nemesis.name in other.not_with or other.name in nemesis.not_with for other in chosen
+        ):
+            chosen.append(nemesis)
+    return tuple(chosen)
+
+
+if __name__ == "__main__":
+    begun = time.monotonic()
+    status = main()
+    print(f"{time.monotonic() - begun:.0f} s", file=sys.stderr)
+    sys.exit(status)

@@ -1,0 +1,139 @@
+"""A Redis Cluster of three masters, each with a replica."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import redis
+from redis.crc import key_slot
+
+from tests.support.servers import form_cluster, moving_slot, replicate_in_cluster, wait_for
+from tests.tools.faults.nemeses import EVERYBODY, Deed, Nemesis
+from tests.tools.faults.targets.redis import Server, servers_in
+from tests.tools.faults.targets.replicated import ReplicatedTarget
+
+if TYPE_CHECKING:
+    from tests.tools.faults.run import Run
+
+MASTERS = 3
+
+
+def fail_over(run: Run, rng: random.Random) -> Deed:
+    """``CLUSTER FAILOVER``: the master of a lock hands over to its replica, which has all data."""
+    target = _target(run)
+    with run.server_mutex:
+        yield EVERYBODY
+        replica = target.replica_of(target.master_for(rng.choice(run.names)))
+        with replica.node_client() as raw:
+            raw.execute_command("CLUSTER", "FAILOVER")
+        over_at = time.monotonic() + 6  # the replica tries for five seconds
+        yield ()
+        wait_for(lambda: replica in target.masters() or time.monotonic() > over_at, "no answer")
+        target.settle()
+
+
+def move_slot(run: Run, rng: random.Random) -> Deed:
+    """The slot of a lock moves to another master: first its keys, and the slot itself later."""
+    target = _target(run)
+    slot = _slot_of(rng.choice(run.names))
+    with run.server_mutex:
+        yield EVERYBODY
+        target.settle()
+        source = target.master_of(slot)
+        to = rng.choice([node for node in target.masters() if node is not source])
+        with moving_slot(slot, source, to):
+            yield ()
+        target.settle()
+
+
+class Node(Server):
+    """A node of the cluster."""
+
+    def client(self, **settings: object) -> Any:
+        """Return a client of the whole cluster."""
+        given: Any = settings
+        return redis.cluster.RedisCluster(host="127.0.0.1", port=self.port, **given)
+
+
+class ClusterTarget(ReplicatedTarget):
+    """Each master has some of the locks."""
+
+    kind = "cluster"
+    nemeses = (
+        *ReplicatedTarget.nemeses,
+        Nemesis("fail-over", fail_over, (0, 0.5)),
+        Nemesis("move-slot", move_slot, (0, 1.5)),
+    )
+
+    members: list[Node]
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.members = servers_in(folder, 2 * MASTERS, Node)
+        for node in self.members:
+            node.settings |= {"cluster-enabled": "yes", "cluster-node-timeout": "1000"}
+
+    def master_for(self, name: str) -> Node:
+        return self.master_of(_slot_of(name))
+
+    def masters(self) -> list[Node]:
+        return [node for node in self.members if _role_of(node)[0] == b"master"]
+
+    def followers(self) -> list[Node]:
+        return [node for node in self.members if _role_of(node)[0] == b"slave"]
+
+    def master_of(self, slot: int) -> Node:
+        """Return the node that has this slot."""
+        for node in self.masters():
+            with node.node_client() as raw:
+                for first, last, (_, port, *_), *_ in raw.execute_command("CLUSTER", "SLOTS"):
+                    if first <= slot <= last and port == node.port:
+                        return node
+        raise AssertionError(f"no node has the slot {slot}")
+
+    def replica_of(self, master: Node) -> Node:
+        return next(node for node in self.followers() if _role_of(node)[2] == master.port)
+
+    def settle(self) -> None:
+        """Wait until each master has a replica with its data, as before the last fault."""
+        wait_for(self._is_settled, "the cluster does not recover")
+
+    def _is_settled(self) -> bool:
+        for node in self.members:
+            with node.node_client() as raw:
+                if b"cluster_state:ok" not in raw.execute_command("CLUSTER", "INFO"):
+                    return False
+        roles = [_role_of(node) for node in self.members]
+        followed = {role[2] for role in roles if role[0] == b"slave" and role[3] == b"connected"}
+        return len(followed) == MASTERS and followed == {node.port for node in self.masters()}
+
+    def start(self) -> None:
+        super().start()
+        masters, replicas = self.members[:MASTERS], self.members[MASTERS:]
+        form_cluster(masters)
+        for master, replica in zip(masters, replicas, strict=True):
+            replicate_in_cluster(replica, master)
+
+    def url(self, _endpoints: Sequence[str]) -> str:
+        return f"redis+cluster://{','.join(f'127.0.0.1:{node.port}' for node in self.members)}"
+
+    def leftovers(self, name: str) -> set[str]:
+        return self.members[0].leftovers(name) - {":withdrawn"}
+
+
+def _slot_of(name: str) -> int:
+    return int(key_slot(f"fencedlock:{{{name}}}".encode()))
+
+
+def _role_of(node: Node) -> Any:
+    with node.node_client() as raw:
+        return raw.role()
+
+
+def _target(run: Run) -> ClusterTarget:
+    assert isinstance(run.target, ClusterTarget)
+    return run.target

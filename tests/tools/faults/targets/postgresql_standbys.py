@@ -1,0 +1,269 @@
+"""A PostgreSQL primary with standbys. The URL lists all servers, and the nemeses fail over."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from tests.support.postgresql_programs import process_folder
+from tests.support.postgresql_servers import PostgreSQLLockServer, ReplicationChain, any_postgresql
+from tests.tools.faults import clocks
+from tests.tools.faults.bystanders import Bystander, bystander_of
+from tests.tools.faults.nemeses import EVERYBODY, Deed, Nemesis
+from tests.tools.faults.registers import LOCK_DATABASE
+from tests.tools.faults.rules import Bounds
+from tests.tools.faults.targets.postgresql import OF_ANY_POSTGRESQL, PostgreSQLTarget
+from tests.tools.faults.targets.redis import MAX_STEP_LEASES, step_server_clock, why_no_clock
+
+if TYPE_CHECKING:
+    from tests.tools.faults.run import Run
+
+ORDERS = 15
+"""How many locks a bystander asks for while the standby is away. This is more than it may have
+server processes.
+"""
+
+
+def kill_primary(run: Run, rng: random.Random) -> Deed:
+    """Crash the primary, and promote the standby."""
+    with _failover(run) as bystander:
+        yield EVERYBODY
+        _maybe_let_standby_lag(run, rng, bystander)
+        _chain(run).primary.kill()
+        _chain(run).promote_standby()
+        _follow(run, bystander)
+        yield ()
+
+
+def freeze_primary(run: Run, rng: random.Random) -> Deed:
+    """Freeze the primary, and promote the standby. A synchronous old primary wakes up later. An
+    asynchronous one must not, because it could commit.
+    """
+    with _failover(run) as bystander:
+        yield EVERYBODY
+        _maybe_let_standby_lag(run, rng, bystander)
+        old = _chain(run).primary
+        old.freeze()
+        _chain(run).promote_standby()
+        _follow(run, bystander)
+        if _target(run).is_synchronous:
+            old.thaw()
+        yield ()
+
+
+def promote_standby(run: Run, rng: random.Random) -> Deed:
+    """Promote the standby while the primary keeps running. A synchronous old primary can't commit
+    without its standby. An asynchronous one could, so it is made read-only.
+    """
+    with _failover(run) as bystander:
+        yield EVERYBODY
+        _maybe_let_standby_lag(run, rng, bystander)
+        if not _target(run).is_synchronous:
+            _chain(run).primary.configure("default_transaction_read_only", "on")
+        _chain(run).promote_standby()
+        _follow(run, bystander)
+        yield ()
+
+
+def cancel_commits(run: Run, rng: random.Random) -> Deed:
+    """Disconnect the synchronous standby, and end the commits that wait for it, as an administrator
+    might. Then crash the primary, and promote the standby, which has none of these commits.
+    """
+    chain = _chain(run)
+    with _failover(run) as bystander:
+        yield EVERYBODY
+        chain.disconnect_standby()
+        with chain.primary.connect() as admin:
+
+            def end_waits() -> None:
+                function = rng.choice(["pg_cancel_backend"] * 3 + ["pg_terminate_backend"])
+                admin.execute(
+                    f"SELECT {function}(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+                )
+
+            with _repeating(end_waits):
+                _take_late_lock(run, bystander)
+        chain.primary.kill()
+        chain.promote_standby()
+        _follow(run, bystander)
+        yield ()
+
+
+def lose_standby(run: Run, rng: random.Random) -> Deed:
+    """Disconnect the synchronous standby for a while, so that all commits wait. Meanwhile, count
+    the server processes of a client that keeps asking for new locks.
+    """
+    chain = _chain(run)
+    with run.server_mutex, bystander_of(run.target) as bystander:
+        yield EVERYBODY
+        chain.disconnect_standby()
+        try:
+            take = partial(bystander.take, timeout_seconds=run.target.socket_timeout_seconds)
+            with ThreadPoolExecutor(3) as threads:
+                list(threads.map(take, [f"order{number}" for number in range(ORDERS)]))
+            query = "SELECT 1 FROM pg_stat_activity WHERE application_name = %s"
+            run.note("sessions", count=len(chain.primary.sql(query, (bystander.name,))))
+            yield ()
+        finally:
+            chain.reconnect_standby()
+            chain.catch_up()
+
+
+@contextmanager
+def _failover(run: Run) -> Iterator[Bystander]:
+    """Yield a bystander whose lock the standby knows. Afterwards, rebuild the old primary."""
+    with run.server_mutex, bystander_of(run.target) as bystander:
+        _chain(run).catch_up()
+        yield bystander
+        _chain(run).rebuild_old_primary()
+
+
+@contextmanager
+def _repeating(action: Callable[[], object]) -> Iterator[None]:
+    """Call a function again and again in another thread, until the end of the block."""
+    is_over = threading.Event()
+
+    def repeat() -> None:
+        while not is_over.wait(0.02):
+            action()
+
+    with ThreadPoolExecutor(1) as thread:
+        outcome = thread.submit(repeat)
+        try:
+            yield
+        finally:
+            is_over.set()
+        outcome.result()
+
+
+def _maybe_let_standby_lag(run: Run, rng: random.Random, bystander: Bystander) -> None:
+    """Every other time, disconnect the standby a moment before the failover."""
+    if rng.random() < 0.5:
+        return
+    _chain(run).disconnect_standby()
+    if _target(run).is_synchronous:
+        _take_late_lock(run, bystander)
+    else:
+        time.sleep(rng.uniform(0, 0.5) * run.target.lease_seconds)
+
+
+def _take_late_lock(run: Run, bystander: Bystander) -> None:
+    """Ask for a lock that the standby can't confirm. If it is granted, the failover loses it.
+
+    The failover also undoes the release, which the bystander then has to repeat.
+    """
+    bystander.release_spare()
+    bystander.take("late", run.target.socket_timeout_seconds)
+
+
+def _follow(run: Run, bystander: Bystander) -> None:
+    """Write down what the failover has done to the bystander."""
+    has_found_primary = bystander.take("new", run.target.bounds.settle_seconds)
+    lost = bystander.lost() if has_found_primary else []
+    run.note("failover", has_found_primary=has_found_primary, lost=lost)
+
+
+FAILOVERS = (
+    Nemesis("kill-primary", kill_primary, (0, 0.5)),
+    Nemesis("freeze-primary", freeze_primary, (0, 1.5)),
+    Nemesis("promote-standby", promote_standby, (0, 1.5)),
+)
+
+
+class StandbysTarget(PostgreSQLTarget):
+    """What both kinds of replication have in common."""
+
+    lease_seconds = 1.5  # so that a hold can outlast a failover
+    is_synchronous: bool
+
+    def __init__(self, folder: Path, programs: str = "") -> None:
+        self.folder = folder
+        self.chain = ReplicationChain(
+            folder, programs or any_postgresql(), is_synchronous=self.is_synchronous
+        )
+        self.members = self.chain.servers
+        self.bounds = Bounds(self.lease_seconds, may_undo_releases=True)
+
+    @property
+    def server(self) -> PostgreSQLLockServer:
+        return self.chain.primary
+
+    def start(self) -> None:
+        self.chain.start()
+        with self.server.connect() as connection:
+            self.kind = f"{self.kind} {connection.info.server_version // 10000}"
+
+    def stop(self) -> None:
+        self.chain.close()
+
+    def url(self, endpoints: Sequence[str]) -> str:
+        return super().url([",".join(endpoints)])
+
+    def leftovers(self, name: str) -> set[str]:
+        return self.server.leftovers(name) - {":withdrawn"}
+
+
+class SynchronousTarget(StandbysTarget):
+    """Commits wait for the standby. No failover excuses two holders."""
+
+    kind = "postgresql-sync"
+    is_synchronous = True
+    nemeses = (
+        *OF_ANY_POSTGRESQL,
+        *FAILOVERS,
+        Nemesis("cancel-commits", cancel_commits, (0, 0.5)),
+        Nemesis("lose-standby", lose_standby, (0, 0.5)),
+        Nemesis("step-server-clock", step_server_clock, (0.2, 1.5), breaks_exclusion=True),
+    )
+
+    def __init__(self, folder: Path, programs: str = "") -> None:
+        super().__init__(folder, programs)
+        if clocks.why_not() is None:
+            self.clock = clocks.WallClock(process_folder() / "clock")  # where the servers may read
+            step_seconds = MAX_STEP_LEASES * self.lease_seconds
+            self.bounds = replace(self.bounds, clock_step_seconds=step_seconds)
+
+    def use_clock(self) -> None:
+        # Only on request, because PostgreSQL 18.6 has crashed inside libfaketime in long runs.
+        assert self.clock is not None
+        for server in self.chain.servers:
+            server.environment = self.clock.environment
+
+    def why_not(self, nemesis: str) -> str | None:
+        return why_no_clock(self, nemesis)
+
+    def prepared_stores(self) -> dict[str, Any]:
+        super().prepared_stores()
+        options = "target_session_attrs=read-write&connect_timeout=2"
+        return {LOCK_DATABASE: f"{self.direct_url()}&{options}"}
+
+
+class AsynchronousTarget(StandbysTarget):
+    """Commits do not wait for the standby, so a failover may lose the latest grants."""
+
+    kind = "postgresql-async"
+    is_synchronous = False
+    nemeses = (
+        *OF_ANY_POSTGRESQL,
+        *(replace(nemesis, breaks_exclusion=True) for nemesis in FAILOVERS),
+    )
+
+    def prepared_stores(self) -> dict[str, Any]:
+        return {}  # A register would lose its latest writes together with the locks.
+
+
+def _target(run: Run) -> StandbysTarget:
+    assert isinstance(run.target, StandbysTarget)
+    return run.target
+
+
+def _chain(run: Run) -> ReplicationChain:
+    return _target(run).chain

@@ -1,0 +1,59 @@
+"""Bugs that are planted into the library's code for etcd, for the simulation to find."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fencedlock._backends.etcd import acquiring
+from fencedlock._backends.etcd.connections import Connections, Renewal
+from fencedlock._backends.etcd.lock import EtcdLock
+from fencedlock._backends.etcd.messages import unmodified_since
+from tests.tools.faults.plants import Plant, child_keeps_holds
+from tests.tools.simulation.primitives import now_seconds
+
+
+def release_of_any_hold() -> None:
+    """A release deletes the entry with its name, even if a later claim has reused the name."""
+    release_request = EtcdLock.release_request
+
+    def wrong(self: EtcdLock, *arguments: Any) -> Any:
+        request: Any = release_request(self, *arguments)
+        request.ClearField("compare")
+        return request
+
+    EtcdLock.release_request = wrong  # type: ignore[method-assign, assignment]
+
+
+def no_cutoff() -> None:
+    """A client writes no cutoff, although one of its joins may still arrive."""
+    acquiring.cut_off_joins = lambda requests, give_up_at: requests.send([], give_up_at).response
+
+
+def entering_past_older_entries() -> None:
+    """A waiter enters without the condition that no older entry exists."""
+
+    def always_true(*_arguments: Any) -> Any:
+        return unmodified_since(0, b"no such key")
+
+    vars(acquiring)["none_created_before"] = always_true
+
+
+def renewal_from_the_answer() -> None:
+    """A lease is counted from the answer to its renewal instead of from the request."""
+    keep_alive = Connections.keep_alive
+
+    def wrong(self: Connections, *arguments: Any) -> Renewal:
+        return keep_alive(self, *arguments)._replace(asked_at=now_seconds())
+
+    Connections.keep_alive = wrong  # type: ignore[method-assign, assignment]
+
+
+PLANTS: dict[str, Plant] = {
+    "release of any hold": Plant(release_of_any_hold, ("late-packets",), ("exclusion",)),
+    "child keeps holds": Plant(child_keeps_holds, ("fork-client",), ("contenders",)),
+    "no cutoff": Plant(no_cutoff, ("late-packets",), ("recovery", "progress", "counts")),
+    "entering past older entries": Plant(entering_past_older_entries, ("delay",), ("exclusion",)),
+    "renewal from the answer": Plant(
+        renewal_from_the_answer, ("delay", "freeze-client"), ("deadlines", "exclusion")
+    ),
+}

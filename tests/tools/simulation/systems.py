@@ -1,0 +1,135 @@
+"""The kinds of lock servers that are simulated."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+from fencedlock._core.backend import BackendSettings
+from tests.tools.faults import plants
+from tests.tools.faults.plants import Plant
+from tests.tools.faults.rules import Bounds
+from tests.tools.simulation.nemeses import SimulatedNemesis
+from tests.tools.simulation.network import Link
+from tests.tools.simulation.primitives import Patches
+from tests.tools.simulation.world import Process, World
+
+SOCKET_TIMEOUT_SECONDS = 0.5
+SETTINGS = BackendSettings("fencedlock", SOCKET_TIMEOUT_SECONDS)
+
+
+class System(Protocol):
+    """One kind of server, and how the library reaches it in a simulated world."""
+
+    url: str
+    lease_seconds: float
+    bounds: Bounds
+    nemeses: Mapping[str, SimulatedNemesis]
+    threads: int = 2
+    shared_locks: bool = False
+    plants: Mapping[str, Plant]
+    """The bugs that can be planted into the library."""
+    compares: bool
+    """True if each step of the server is compared with the model. Only Redis can do that."""
+
+    def server(self, world: World) -> Any:
+        """Return a new server, or cluster, of this world."""
+
+    def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:
+        """Return the library's backend for a client in this process."""
+
+    def patch(self, patches: Patches) -> None:
+        """Give the library the simulated network in place of the real one."""
+
+
+class RedisSystem(System):
+    """Implements :class:`System`. The library's packing, reading and scripts are the real ones."""
+
+    url = "redis:"
+
+    def __init__(self, lease_seconds: float = 0.8) -> None:
+        from fencedlock._backends.redis import backend, server
+        from tests.tools.simulation import redis_nemeses, redis_network
+
+        self.lease_seconds: float = lease_seconds
+        self.compares: bool = False
+        self._library = backend
+        self._server = server
+        self._network = redis_network
+        self.nemeses: Mapping[str, SimulatedNemesis] = redis_nemeses.NEMESES
+        self.plants: Mapping[str, Plant] = plants.OF_ONE_SERVER
+        self.bounds = Bounds(
+            self.lease_seconds,
+            slack_seconds=1.0,
+            clock_step_seconds=redis_nemeses.MAX_STEP_LEASES * self.lease_seconds,
+        )
+
+    def server(self, world: World) -> Any:
+        server = self._network.Server(world)
+        if self.compares:
+            from tests.tools.simulation.redis_comparison import RedisComparison
+
+            server.compared = RedisComparison()
+        return server
+
+    def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:
+
+        connector: Any = self._network.Connector(process, server, link)
+        backend: Any = self._library.RedisBackend(connector, SETTINGS, client_id)
+        backend.check_settings = lambda _seconds: []
+        return backend
+
+    def patch(self, patches: Patches) -> None:
+        patches.set(self._server, "Connections", self._network.Connections)
+        patches.set(self._server, "Subscriber", self._network.Subscriber)
+
+
+class EtcdSystem(System):
+    """Implements :class:`System`. All of the library's own code is real; gRPC is simulated."""
+
+    url = "etcd:"
+
+    def __init__(self, lease_seconds: float = 2.0) -> None:
+        from fencedlock._backends.etcd import backend, connections, grpc_process
+        from tests.tools.simulation import etcd_nemeses, etcd_network, etcd_plants
+
+        self.lease_seconds: float = lease_seconds
+        self.compares: bool = False
+        self._library = backend
+        self._connections: Any = connections
+        self._grpc_process = grpc_process
+        self._network = etcd_network
+        self.nemeses: Mapping[str, SimulatedNemesis] = etcd_nemeses.NEMESES
+        self.plants: Mapping[str, Plant] = etcd_plants.PLANTS
+        self.bounds = Bounds(
+            self.lease_seconds,
+            # Two requests, a cutoff and a withdrawal.
+            slack_seconds=2.0,
+            # An election, a whole term from the new leader, and the interval at which it looks.
+            expiry_seconds=2.0 + self.lease_seconds + 0.5,
+            precision_seconds=1.0,
+        )
+
+    def server(self, world: World) -> Any:
+        return self._network.Cluster(world)
+
+    def backend(self, client_id: str, process: Process, server: Any, link: Link) -> Any:
+        from fencedlock._backends.etcd.settings import Settings
+
+        members: list[str] = [f"member:{member.number}" for member in server.members]
+        process.world.rng.shuffle(members)
+        connected = self._connections.Connections(Settings(tuple(members)))
+        connected._grpc = self._network.grpc_of(process, link, server)
+        backend: Any = self._library.EtcdBackend(connected, SETTINGS, client_id)
+        backend.check_settings = lambda _seconds: []
+        return backend
+
+    def patch(self, patches: Patches) -> None:
+        patches.set(self._connections, "core", self._grpc_process.Core())
+        patches.set(self._connections, "read_member_clock", self._network.read_member_clock)
+
+
+SYSTEMS: dict[str, type[RedisSystem | EtcdSystem]] = {
+    "redis": RedisSystem,
+    "etcd": EtcdSystem,
+}
