@@ -13,6 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import pytest
 import redis
 
@@ -39,12 +40,13 @@ from tests.support.servers import (
 )
 from tests.support.suites import Suite
 
-pytest_plugins = ["tests.support.everyday"]
+pytest_plugins = ["tests.support.hooks", "tests.support.markers"]
 if sys.platform == "win32":
     pytest_plugins.append("tests.support.windows")
 
 os.environ["PATH"] = os.pathsep.join((os.environ.get("PATH", os.defpath), *SYSTEM_FOLDERS))
 
+hypothesis.settings.register_profile("brief", max_examples=25, derandomize=True)
 
 _numbers = itertools.count(1)
 

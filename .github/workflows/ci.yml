@@ -32,7 +32,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install tox
-      - run: python -m tox run -e py -- tests
+      - run: python -m tox run -e py -- -m "not slow"
   check:
     name: ${{ matrix.environment }}
     runs-on: ubuntu-latest

@@ -25,8 +25,8 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.checks import MAX_NAME_BYTES
 from tests.support.etcd_servers import EtcdServer
-from tests.support.everyday import examples
 from tests.support.fixture_types import Connect
+from tests.support.generated_inputs import examples
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.proxy import hang_up
 from tests.support.servers import LockServer, RedisServer

@@ -20,6 +20,8 @@ from tests.support.async_waiting import eventually, waiting
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
+pytestmark = pytest.mark.smoke
+
 CLASSES = [Lock, RLock, FairLock]
 
 

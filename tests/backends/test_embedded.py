@@ -150,6 +150,7 @@ def test_many_processes_that_begin_at_once_start_it_once_and_the_last_one_ends_i
             process.communicate()
 
 
+@pytest.mark.smoke
 def test_a_crashed_server_is_restarted_with_its_data(folder: Path, connect: Connect) -> None:
     client = connect(f"embedded://{folder}", ttl=20)
     lock = client.RLock("x")

@@ -61,6 +61,7 @@ def shell(server: RedisServer, tmp_path: Path) -> Iterator[Shell]:
             os.killpg(each.pid, signal.SIGKILL)
 
 
+@pytest.mark.smoke
 def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
     shell: Shell, client: fencedlock.Client
 ) -> None:
@@ -384,6 +385,7 @@ def test_q_quits_top(server: RedisServer) -> None:
         assert termios.tcgetattr(terminal)[3] & termios.ECHO
 
 
+@pytest.mark.smoke
 def test_an_operator_finds_a_lock_and_breaks_it(
     backend: LockServer, connect: Connect, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -40,6 +40,7 @@ def counts(output: str) -> tuple[int, int]:
     return int(found[1]), int(found[2])
 
 
+@pytest.mark.smoke
 def test_with_tokens_no_update_is_lost_and_the_stale_write_is_refused(backend: LockServer) -> None:
     done = demo("--url", backend.url)
     assert done.returncode == 0, done.stdout + done.stderr

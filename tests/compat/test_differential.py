@@ -10,8 +10,8 @@ import pytest
 from fencedlock.compat import redis_py
 from tests.compat.differential import LIBRARIES, Bench
 from tests.support.drop_ins import label
-from tests.support.everyday import examples
 from tests.support.fixture_types import NewRedis
+from tests.support.generated_inputs import examples
 
 
 @pytest.mark.timeout(900)

@@ -90,7 +90,7 @@ def test_a_holder_whose_lease_ends_hears_of_the_risk_first_and_of_no_safety(
     assert watch.told == [f"at risk {name}", f"lost {name}"]
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("ends", ["release", "close", "collect"])
 def test_a_lock_that_is_released_at_risk_is_safe(
     ends: str, new_server: Callable[[], Any], connect: Connect, name: str

@@ -20,6 +20,8 @@ from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import POSTGRESQL_KINDS
 from tests.support.servers import LockServer
 
+pytestmark = pytest.mark.smoke
+
 try:
     from test import lock_tests
 except ImportError:

@@ -24,7 +24,10 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
-pytestmark = pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
+pytestmark = [
+    pytest.mark.smoke,
+    pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc"),
+]
 
 
 @pytest.fixture

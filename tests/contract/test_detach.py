@@ -28,7 +28,7 @@ from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.needs(Feature.DETACH)
+pytestmark = [pytest.mark.smoke, pytest.mark.needs(Feature.DETACH)]
 
 CLASSES = pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 

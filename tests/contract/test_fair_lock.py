@@ -12,6 +12,8 @@ from tests.support.fixture_types import NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
+pytestmark = pytest.mark.smoke
+
 PROMPT_SECONDS = 1.5
 """How soon a waiter gets a free lock on a busy machine. A keepalive would take 3.3 s."""
 

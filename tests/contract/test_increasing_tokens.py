@@ -14,6 +14,8 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 
 def test_the_token_stays_the_same_by_reentry_nested_release_and_renewal(
     client: fencedlock.Client, name: str

@@ -43,6 +43,8 @@ from tests.support.forks import fork_in_python
 from tests.support.proxy import LOSE, Proxy
 from tests.support.waiting import eventually, is_free
 
+pytestmark = pytest.mark.smoke
+
 TTL_SECONDS = 6
 
 

@@ -18,7 +18,7 @@ from tests.support.proxy import HOLD
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.needs(Feature.KEEP)
+pytestmark = [pytest.mark.smoke, pytest.mark.needs(Feature.KEEP)]
 
 KEEP_SECONDS = 1.0
 

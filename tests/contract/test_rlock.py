@@ -21,6 +21,8 @@ from tests.support.postgresql_servers import POSTGRESQL_KINDS
 from tests.support.servers import REDIS_KINDS, TOPOLOGIES, LockServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(
     params=[*contract_kinds_and(*REDIS_KINDS, "etcd", *POSTGRESQL_KINDS), *TOPOLOGIES, "memory"]

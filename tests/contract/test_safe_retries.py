@@ -22,6 +22,8 @@ from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 TTL_SECONDS = 3
 REQUEST_SECONDS = 0.5
 

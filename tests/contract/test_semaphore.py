@@ -26,6 +26,8 @@ from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, exit_of_statement
 from tests.support.waiting import collect_garbage, eventually, is_free
 
+pytestmark = pytest.mark.smoke
+
 Queue = Callable[..., Future[Any]]
 
 

@@ -13,9 +13,9 @@ from fencedlock._core.capabilities import Feature
 from fencedlock.fencing.memory import MonotonicFence
 from fencedlock.testing import lose
 from tests.support.actors import NewActor
-from tests.support.everyday import examples
+from tests.support.generated_inputs import examples
 
-pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
+pytestmark = [pytest.mark.smoke, pytest.mark.needs(Feature.SHARED_LOCKS)]
 
 
 def test_a_fence_accepts_concurrent_permits_and_refuses_a_lost_one(

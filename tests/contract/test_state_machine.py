@@ -37,8 +37,8 @@ from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.capabilities import Feature
 from tests.support import servers
 from tests.support.etcd_servers import EtcdServer
-from tests.support.everyday import examples
 from tests.support.fixture_types import Connect
+from tests.support.generated_inputs import examples
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually

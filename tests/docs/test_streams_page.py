@@ -1,6 +1,6 @@
 """The response class of ``docs/howto/streams.rst``, in uvicorn, with clients that leave early.
 
-``pytest -s --all tests/docs/test_streams_page.py`` shows how soon the permits are free.
+``pytest -s tests/docs/test_streams_page.py`` shows how soon the permits are free.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.everyday import examples
+from tests.support.generated_inputs import examples
 from tests.tools.faults import rules
 from tests.tools.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Fault, History
 from tests.tools.faults.rules import RULES, Bounds, Windows

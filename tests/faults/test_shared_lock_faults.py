@@ -29,8 +29,8 @@ from fencedlock._core.shared_locks import READ, WRITE, Limit, PermitRequest
 from fencedlock._runtime.owners import current_owner
 from tests.support.any_server import any_kind_of, for_release
 from tests.support.databases import DatabaseServer
-from tests.support.everyday import examples
 from tests.support.fixture_types import Connect
+from tests.support.generated_inputs import examples
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually

@@ -21,6 +21,8 @@ from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.proxy import LOSE_REPLY
 
+pytestmark = pytest.mark.smoke
+
 
 def value_of(server: EtcdServer, key: str) -> bytes | None:
     connections = server.connections()

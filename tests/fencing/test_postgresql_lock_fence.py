@@ -30,6 +30,8 @@ from tests.support.contenders import visit
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 if TYPE_CHECKING:
     import psycopg
 else:

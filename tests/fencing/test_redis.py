@@ -17,6 +17,8 @@ from tests.support.fixture_types import NewRedis
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 DAY_MS = 24 * 3600 * 1000
 
 

@@ -16,6 +16,8 @@ from fencedlock.fencing import _sqlite_guard as sqlite_guard
 from fencedlock.fencing.sqlite import SQLiteFence
 from tests.fencing.stores import STORES, Store
 
+pytestmark = pytest.mark.smoke
+
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 FENCE = SQLiteFence()
 

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.support.everyday import examples
 from tests.support.fixture_types import NewEtcd
+from tests.support.generated_inputs import examples
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.support.everyday import examples
+from tests.support.generated_inputs import examples
 from tests.support.servers import RedisServer
 
 pytest.importorskip("lupa", reason="lupa is not installed")

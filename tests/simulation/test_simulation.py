@@ -1,7 +1,6 @@
 """Simulated runs break no rule, are decided by their seed, and find planted bugs.
 
-``FENCEDLOCK_SIMULATION_MINUTES=10 pytest --all tests/simulation`` runs for longer. With ``--all``,
-each run of the tests begins with another seed, which a failure shows.
+``FENCEDLOCK_SIMULATION_MINUTES=10 pytest tests/simulation`` runs for longer.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ pytest.importorskip("lupa", reason="lupa is not installed")
 pytest.importorskip("greenlet", reason="greenlet is not installed")
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-from tests.support.everyday import runs_all
 from tests.support.programs import ROOT
 from tests.tools.faults.plants import OF_ONE_SERVER
 from tests.tools.simulation import etcd_plants
@@ -57,10 +55,16 @@ def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProce
         *("etcd --threads 4 --crowded", "redis --threads 4 --crowded --shared-locks"),
     ],
 )
+@pytest.mark.parametrize(
+    "runs",
+    [
+        pytest.param("--seed 1 --runs 2", id="fixed seeds"),
+        pytest.param(f"--minutes {MINUTES}", id="random seeds", marks=pytest.mark.slow),
+    ],
+)
 @pytest.mark.timeout(60 * (MINUTES + 5))
-def test_no_rule_is_broken(system: str, pytestconfig: pytest.Config) -> None:
-    runs = ("--minutes", f"{MINUTES}") if runs_all(pytestconfig) else ("--seed", "1", "--runs", "2")
-    done = simulation(*system.split(), *runs, "--model")
+def test_no_rule_is_broken(system: str, runs: str) -> None:
+    done = simulation(*system.split(), *runs.split(), "--model")
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -21,10 +21,10 @@ from tests.support.servers import (
 )
 
 SLOW_POSTGRESQL = pytest.param("postgresql", marks=pytest.mark.slow)
-"""The family PostgreSQL, as a parameter that only ``--all`` uses."""
+"""The family PostgreSQL, as a parameter that is marked as slow."""
 
 SLOW_POSTGRESQL18 = pytest.param("postgresql18", marks=pytest.mark.slow)
-"""The kind of PostgreSQL that comes with a wheel, as a parameter that only ``--all`` uses."""
+"""The kind of PostgreSQL that comes with a wheel, as a parameter that is marked as slow."""
 
 _numbers = itertools.count(1)
 

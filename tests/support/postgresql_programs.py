@@ -43,7 +43,7 @@ def find_postgresql(kind: str) -> Path:
     programs = installed_programs(kind)
     if programs is None and kind == "postgresql":
         pytest.skip("the system has no PostgreSQL: install it to test with it")
-    if programs is None:  # The everyday tests use this kind, also where it has no wheel.
+    if programs is None:  # The smoke tests use this kind, also where it has no wheel.
         return find_postgresql("postgresql")
     try:
         run(programs / "postgres", "--version")

@@ -90,7 +90,7 @@ def find_redis_server(kind: str) -> str:
         return found
     package, pattern = CARRIED[kind]
     carried = _carried_server(kind)
-    if carried is None and kind == "valkey":  # The everyday tests use this kind, also on Alpine.
+    if carried is None and kind == "valkey":  # The smoke tests use this kind, also on Alpine.
         return (
             system_program("valkey-server")
             or system_program("redis-server")

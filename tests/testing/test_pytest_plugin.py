@@ -238,6 +238,7 @@ def test_a_maker_that_stops_early_stops_the_other_workers(
     assert suite.notes() == ["down"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("options", ["-n2 --dist=loadscope", *slow("-n2", "-n3 --dist=each")])
 def test_a_mark_covers_the_set_up_and_teardown_of_its_class(options: str, suite: Suite) -> None:
     said = suite.run(

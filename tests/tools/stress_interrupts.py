@@ -1,7 +1,7 @@
 """Interrupts each way of holding a lock with two real signals, 20 to 100 microseconds apart.
 
 This takes minutes, so its name keeps it out of the test suite. Run it with
-``pytest --all tests/tools/stress_interrupts.py``. ``test_second_interrupt.py`` is the
+``pytest tests/tools/stress_interrupts.py``. ``test_second_interrupt.py`` is the
 deterministic version.
 """
 

@@ -86,6 +86,7 @@ def test_the_doctor_tells_of_masters_that_nothing_can_replace(
     assert "a failover begins" not in output
 
 
+@pytest.mark.smoke
 def test_every_master_has_locks(cluster: ClusterServer, connect: Connect) -> None:
     client = connect(cluster.url, ttl=10)
     locks = [client.RLock(f"job/{number}") for number in range(30)]

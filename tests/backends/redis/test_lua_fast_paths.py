@@ -29,8 +29,8 @@ from fencedlock._backends.redis.wire import BoundedSocket, Wire
 from fencedlock._core.claims import Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import this_thread
-from tests.support.everyday import examples
 from tests.support.fixture_types import Connect
+from tests.support.generated_inputs import examples
 from tests.support.servers import RedisServer
 
 EXAMPLES = int(os.environ.get("FENCEDLOCK_EXAMPLES", "300"))

@@ -559,6 +559,7 @@ def test_a_server_that_has_forgotten_its_locks_does_not_count(
         holder.thaw()
 
 
+@pytest.mark.smoke
 def test_tokens_rise_from_one_majority_to_the_next(
     nodes: list[RedisServer], connect: Connect
 ) -> None:

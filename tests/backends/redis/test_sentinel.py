@@ -140,7 +140,7 @@ def test_a_sentinel_that_is_behind_does_not_lead_back(
         assert int(raw.hget("fencedlock:{x}", "token") or 0) == int(token)
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_ready_client_of_the_master_is_watched_too(
     service: SentinelService, connect: Connect
 ) -> None:

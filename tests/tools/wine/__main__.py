@@ -3,7 +3,7 @@
 Usage: python -m tests.tools.wine PYTHON.EXE [--no-linux] [pytest's arguments]
 
 Without arguments, it runs the tests in ``SELECTION``. With ``--no-linux``, the tests get no help
-from Linux. Without further arguments, that is what ``tox run -e py`` does on a Windows machine.
+from Linux, as on a real Windows machine.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from tests.support.linux_host import VARIABLE, LinuxHost
 from tests.support.servers import LOGS, REDIS_KINDS, ServerProcess, find_redis_server, start_server
 
 SELECTION = (
+    *("-m", "not slow", "--hypothesis-profile=brief"),
     "tests/contract",
     "tests/asyncio",
     "tests/environments/test_windows_errors.py",
