@@ -5,7 +5,9 @@ Each has a folder of its own, listens on a free port and ends with the test sess
 
 from __future__ import annotations
 
+import itertools
 import os
+import random
 import re
 import shutil
 import signal
@@ -16,7 +18,8 @@ import sysconfig
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
@@ -52,6 +55,11 @@ Redis 6.2, Redis 8 and Valkey 9.
 """
 
 REDIS_KINDS = ("redis", *CARRIED)
+
+PORTS = range(10_000, 20_000)
+"""The ports for servers. A node of a Redis Cluster also uses the port that is 10,000 higher."""
+
+PORTS_PER_PROCESS = 125
 
 START_SECONDS = 60
 """How long a server may take until it answers, also on a busy machine."""
@@ -131,9 +139,28 @@ def any_redis_server() -> str:
 
 
 def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    """Return a TCP port that stays free until the caller uses it, and while its server restarts.
+
+    A port that the system has chosen can be given to any other socket in the meantime. These ports
+    are below the system's ephemeral range, in a block that no other test process uses.
+    """
+    for port in itertools.islice(_reserved_ports(), PORTS_PER_PROCESS):
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise RuntimeError("all ports of this process are in use: look for servers that still run")
+
+
+@cache
+def _reserved_ports() -> Iterator[int]:
+    """Reserve a block of ports by binding its first number for UDP, and cycle through the block."""
+    starts = PORTS[::PORTS_PER_PROCESS]
+    for start in random.SystemRandom().sample(starts, len(starts)):
+        with socket.socket(type=socket.SOCK_DGRAM) as reservation, suppress(OSError):
+            reservation.bind(("127.0.0.1", start))
+            reservation.detach()  # It stays open until the process ends.
+            return itertools.cycle(range(start, start + PORTS_PER_PROCESS))
+    raise RuntimeError(f"all {len(starts)} blocks of ports are reserved: use fewer test processes")
 
 
 Process = subprocess.Popen[bytes] | LinuxProcess
