@@ -1,12 +1,14 @@
-"""A wrong call of a public class names that class, and its signature shows the real arguments."""
+"""The signatures of the public classes, and the error messages for invalid calls."""
 
 import inspect
+from collections.abc import Callable
 from typing import Any, get_type_hints
 
 import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from tests.support.servers import RedisServer
 
 WAYS_TO_LIMIT_A_WAIT = {
     "RLock": "lock.within",
@@ -46,7 +48,7 @@ def test_wrong_positional_arguments_name_the_class_that_was_called(cls: Any) -> 
 
 
 @pytest.mark.parametrize("name", WAYS_TO_LIMIT_A_WAIT)
-def test_the_methods_of_a_client_name_the_class_too(name: str) -> None:
+def test_type_errors_of_client_factory_methods_name_the_class(name: str) -> None:
     with fencedlock.connect("memory://") as client, pytest.raises(TypeError, match=f"^{name}"):
         getattr(client, name)("x", timeout=3)
 
@@ -60,13 +62,15 @@ def test_the_signature_lists_every_argument(cls: Any) -> None:
 
 @every_class
 @pytest.mark.parametrize("callback", ["on_at_risk", "on_safe"])
-def test_a_callback_of_the_client_is_refused_with_advice(cls: Any, callback: str) -> None:
+def test_a_client_callback_passed_to_a_lock_is_rejected_with_advice(
+    cls: Any, callback: str
+) -> None:
     with pytest.raises(TypeError, match=rf"'{callback}'.*pass it to configure\(\) or connect"):
         cls("x", **{callback: print})
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
-def test_both_sides_of_an_rwlock_are_acquired_like_an_rlock(package: Any) -> None:
+def test_rwlock_acquire_has_the_signature_of_rlock_acquire(package: Any) -> None:
     rw = package.RWLock("x")
     expected = inspect.signature(package.RLock("x").acquire)
     assert inspect.signature(rw.read.acquire) == expected
@@ -75,35 +79,8 @@ def test_both_sides_of_an_rwlock_are_acquired_like_an_rlock(package: Any) -> Non
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
 @pytest.mark.parametrize("name", ["Permit", "Term", "ReadLock", "WriteLock"])
-def test_only_exclusive_locks_can_be_kept(package: Any, name: str) -> None:
+def test_release_of_shared_locks_and_terms_has_no_keep_argument(package: Any, name: str) -> None:
     assert list(inspect.signature(getattr(package, name).release).parameters) == ["self"]
-
-
-@pytest.mark.parametrize("base", [fencedlock.Semaphore, fencedlock.RWLock, fencedlock.Election])
-def test_a_pickle_keeps_a_none_that_overrides_the_default_of_a_subclass(base: Any) -> None:
-    received = []
-
-    class Limited(base):  # type: ignore[misc]
-        def __init__(self, name: str, *, max_hold: float | None = 60, **options: Any) -> None:
-            received.append(max_hold)
-            super().__init__(name, max_hold=max_hold, **options)
-
-    with fencedlock.connect("memory://") as client:
-        original: Any = Limited("x", client=client, max_hold=None)
-        make, arguments, *_ = original.__reduce__()
-        make(*arguments, client=client)
-    assert received == [None, None]
-
-
-def test_acquire_uses_the_timeout_of_an_overridden_permit() -> None:
-    class Impatient(fencedlock.Semaphore):
-        def permit(self, n: int = 1, *, timeout: Any = None) -> fencedlock.Permit:
-            return super().permit(n, timeout=0.01 if timeout is None else timeout)
-
-    with fencedlock.connect("memory://") as client:
-        semaphore = Impatient("x", client=client)
-        assert semaphore.acquire()
-        assert not semaphore.acquire()
 
 
 @every_class
@@ -112,7 +89,36 @@ def test_the_type_hints_can_be_evaluated_and_accept_a_client(cls: Any) -> None:
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
-def test_the_types_of_the_sides_of_an_rwlock_can_be_imported(package: Any) -> None:
+def test_read_lock_and_write_lock_classes_are_exported(package: Any) -> None:
     rw = package.RWLock("x")
     assert type(rw.read) is package.ReadLock
     assert type(rw.write) is package.WriteLock
+
+
+def test_a_decorator_without_a_lock_name_is_rejected() -> None:
+    for decorator in (fencedlock.exclusive, fencedlock.requires):
+        with pytest.raises(fencedlock.ConfigurationError, match="needs the name of a lock"):
+            decorator(print)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("call", "words"),
+    [
+        (fencedlock.RLock, r"RLock\(\) takes the name"),
+        (lambda: fencedlock.Lock("x", timeout=5), "within.*max_hold"),  # type: ignore[call-arg]
+        (fencedlock.Semaphore, r"^Semaphore\(\) takes the name.*the value"),
+        (lambda: fencedlock.configure(tll=5), "configure.*mean ttl="),  # type: ignore[call-arg]
+    ],
+)
+def test_a_type_error_suggests_the_correct_call(call: Callable[[], object], words: str) -> None:
+    with pytest.raises(TypeError, match=words):
+        call()
+
+
+def test_an_invalid_client_argument_is_rejected_with_advice(server: RedisServer) -> None:
+    with server.client() as raw:
+        for wrong in (server.url, raw):
+            with pytest.raises(
+                fencedlock.ConfigurationError, match=r"result of fencedlock\.connect"
+            ):
+                fencedlock.RLock("x", client=wrong)  # type: ignore[arg-type]

@@ -1,5 +1,6 @@
-"""Bad input of any kind raises one of our errors. It never causes a hang, or a hold that was not
-granted.
+"""Invalid arguments, corrupted keys and malformed responses raise fencedlock's own errors.
+
+They never cause a hang, or a hold that the server did not grant.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
 
 MAX_SECONDS = 15.0
-"""The most time that anything here may take. It is generous because the machine is shared."""
+"""The time limit for each scenario. It is generous because the machine is shared."""
 
 _numbers = itertools.count()
 many = settings(max_examples=examples(60), deadline=None, suppress_health_check=list(HealthCheck))
@@ -88,7 +89,7 @@ class TestArguments:
             ),
         )
     )
-    def test_a_target_is_taken_or_refused_before_any_io(self, target: Any) -> None:
+    def test_any_target_is_accepted_or_raises_configuration_error(self, target: Any) -> None:
         with contextlib.suppress(ConfigurationError):
             fencedlock.connect(target).close()
 
@@ -97,16 +98,18 @@ class TestArguments:
         junk,
         st.sampled_from(["ttl", "namespace", "outage_timeout", "socket_timeout", "token_memory"]),
     )
-    def test_a_setting_is_taken_or_refused_before_any_io(self, value: Any, setting: str) -> None:
+    def test_any_setting_is_accepted_or_raises_configuration_error(
+        self, value: Any, setting: str
+    ) -> None:
         with contextlib.suppress(ConfigurationError):
             fencedlock.connect("redis://127.0.0.1:1", **{setting: value}).close()
 
     @settings(many, max_examples=examples(200))
     @given(st.booleans(), junk)
-    def test_acquire_takes_and_refuses_what_threading_does(
+    def test_acquire_validates_arguments_like_threading_rlock(
         self, blocking: Any, timeout: Any
     ) -> None:
-        """Compare nested acquires of a held lock, so that nobody waits."""
+        """Compare nested acquires of a held lock, so that no call blocks."""
         ours, theirs = self.held, threading.RLock()
         theirs.acquire()
         answers: list[Any] = []
@@ -130,7 +133,7 @@ class TestArguments:
 
     @many
     @given(junk)
-    def test_a_floor_is_a_token_that_leaves_room(
+    def test_raise_floor_rejects_invalid_and_out_of_range_values(
         self, client: fencedlock.Client, value: Any
     ) -> None:
         for floor in (value, fencedlock.FencingToken(self.held.name, value)):
@@ -150,7 +153,7 @@ class TestArguments:
         junk,
     )
 )
-def test_a_name_is_refused_before_any_io_or_works_as_it_is(
+def test_a_lock_name_is_rejected_early_or_works_unchanged(
     backend: LockServer, connect: Connect, name: Any
 ) -> None:
     client = _client(backend, connect)
@@ -190,7 +193,7 @@ def _client(server: LockServer, connect: Connect) -> fencedlock.Client:
     return client
 
 
-# --- values that others have written to our keys
+# --- lock data that another program has corrupted
 
 
 def redis_junk(rng: random.Random) -> list[tuple[str, ...]]:
@@ -244,7 +247,7 @@ def corrupt_redis(server: RedisServer, name: str, rng: random.Random) -> None:
     with server.client() as raw:
         for each in rng.sample(["", ":queue", ":waiters", ":withdrawn"], rng.randint(1, 3)):
             command, *arguments = rng.choice(redis_junk(rng))
-            # The client's heartbeat writes meanwhile, perhaps another type than this.
+            # The client's heartbeat may concurrently write a value of another type.
             with raw.pipeline(transaction=True) as at_once:
                 at_once.delete(key + each)
                 at_once.execute_command(command, key + each, *arguments)
@@ -303,7 +306,7 @@ def corrupt(server: Any, name: str, rng: random.Random) -> None:
 @pytest.mark.slow
 @settings(many, max_examples=examples(80))
 @given(seed=st.integers(0, 2**32))
-def test_corrupted_keys_raise_our_errors_and_hang_nobody(
+def test_corrupted_keys_raise_only_library_errors_and_never_hang(
     backend: LockServer, connect: Connect, seed: int
 ) -> None:
     rng = random.Random(seed)
@@ -342,11 +345,11 @@ def test_corrupted_keys_raise_our_errors_and_hang_nobody(
         backend.wipe(name)
 
 
-# --- answers of others in the server's place
+# --- malformed responses from a fake server
 
 
 class Impostor:
-    """Listens in the place of a lock server, and gives any answers."""
+    """A fake lock server that sends arbitrary responses."""
 
     def __init__(self, answer: Callable[[socket.socket], None]) -> None:
         self._answer = answer
@@ -432,7 +435,7 @@ def impostor() -> Iterator[Callable[[Callable[[socket.socket], None]], Impostor]
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["redis", "etcd"])
 @pytest.mark.parametrize("answer", [*ANSWERS, "drip", "flood"])
-def test_garbage_on_the_wire_is_told_in_time(
+def test_a_malformed_response_raises_backend_error_in_time(
     scheme: str, answer: str, impostor: Callable[..., Impostor], connect: Connect
 ) -> None:
     says = {"drip": drip, "flood": flood}.get(

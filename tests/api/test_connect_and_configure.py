@@ -1,4 +1,4 @@
-"""connect() and configure(), and the arguments that they refuse before any I/O."""
+"""connect() and configure(), and the invalid arguments that they reject before any I/O."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -29,20 +29,20 @@ def no_default(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("no_default")
-class TestDefault:
-    def test_there_is_no_silent_one(self) -> None:
+class TestDefaultClient:
+    def test_acquire_without_configuration_raises_configuration_error(self) -> None:
         with pytest.raises(fencedlock.ConfigurationError, match="FENCEDLOCK_URL") as caught:
             fencedlock.RLock("x").acquire()
         assert isinstance(caught.value, ValueError)
 
-    def test_configure(self, server: RedisServer, name: str) -> None:
+    def test_configure_sets_the_default_client(self, server: RedisServer, name: str) -> None:
         client = fencedlock.configure(server.url, ttl=5)
         with fencedlock.RLock(name) as token, fencedlock.FairLock(name) as same:
             assert token == same
             assert client.inspect(name).token == int(token)
 
     @pytest.mark.parametrize("url", ["", "redis://127.0.0.1:1"])
-    def test_locks_may_be_made_before(
+    def test_locks_can_be_created_before_configure(
         self, url: str, server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", url)
@@ -54,7 +54,7 @@ class TestDefault:
             assert client.RLock(name).owned()
 
     @pytest.mark.parametrize("target", ["memory://first", None])
-    def test_a_closed_one_is_reopened_as_it_was_configured(
+    def test_a_closed_default_client_reopens_with_the_same_settings(
         self, target: str | None, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", "memory://first")
@@ -66,13 +66,15 @@ class TestDefault:
             assert (reopened.closed, realm_of(reopened)) == (False, realm_of(client))
             assert reopened._state.ttl == 7
 
-    def test_connect_without_a_target(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_connect_without_a_target_reads_the_environment(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", "redis://host")
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
         with fencedlock.connect(ttl=7) as client:
             assert (realm_of(client), client._state.ttl) == ("redis://host shop", 7)
 
-    def test_the_environment(
+    def test_fencedlock_url_configures_the_default_client(
         self, server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", server.url)
@@ -94,13 +96,15 @@ class TestDefault:
         "etcd://[]",
     ],
 )
-def test_wrong_urls(url: str) -> None:
+def test_connect_rejects_an_invalid_url(url: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError):
         fencedlock.connect(url)
 
 
 @pytest.mark.parametrize("ttl", [0, -1, 0.09, math.inf, math.nan, "3", True, 1e9])
-def test_wrong_ttls(ttl: object, server: RedisServer, connect: Connect, name: str) -> None:
+def test_an_invalid_ttl_is_rejected_by_connect_rlock_and_renew(
+    ttl: object, server: RedisServer, connect: Connect, name: str
+) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="ttl"):
         fencedlock.connect("redis://localhost", ttl=ttl)  # type: ignore[arg-type]
     client = connect(server.url)
@@ -112,46 +116,13 @@ def test_wrong_ttls(ttl: object, server: RedisServer, connect: Connect, name: st
 
 @pytest.mark.parametrize("setting", ["outage_timeout", "socket_timeout"])
 @pytest.mark.parametrize("value", [0, -1, math.inf, math.nan, "1"])
-def test_wrong_seconds(setting: str, value: object) -> None:
+def test_an_invalid_outage_or_socket_timeout_is_rejected(setting: str, value: object) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=setting):
         fencedlock.connect("redis://localhost", **{setting: value})  # type: ignore[arg-type]
 
 
-def test_renewal_lengthens_and_shortens(client: fencedlock.Client, name: str) -> None:
-    lock = client.RLock(name)
-    with lock:
-        lock.renew(ttl=100)
-        assert 90 < lock.remaining() <= 100
-        assert 90 < lock.info().remaining <= 100
-        lock.renew(ttl=2)
-        assert 1 < lock.remaining() <= 2
-        assert 1 < lock.info().remaining <= 2
-        lock.renew()
-        assert lock.remaining() <= 2
-
-
-def test_what_a_thread_must_hold_to_ask(client: fencedlock.Client, name: str) -> None:
-    lock = client.RLock(name)
-    for ask in (
-        lambda: lock.token,
-        lambda: lock.abandoned,
-        lock.remaining,
-        lock.ensure_held,
-        lock.renew,
-    ):
-        with pytest.raises(fencedlock.NotOwnedError):
-            ask()
-    assert not lock.lost.is_set()
-    with lock:
-        event = lock.lost
-        lock.ensure_held()
-        assert lock.abandoned is False
-        assert 0 < lock.remaining() <= 10
-    assert not event.is_set()
-
-
 @pytest.mark.usefixtures("no_default")
-def test_threads_that_begin_at_once_share_one_default(
+def test_concurrent_threads_share_one_default_client(
     server: RedisServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FENCEDLOCK_URL", server.url)
@@ -170,16 +141,7 @@ def test_threads_that_begin_at_once_share_one_default(
     assert len(set(map(id, clients))) == 1
 
 
-def test_what_is_no_client_is_refused_with_what_to_pass(server: RedisServer) -> None:
-    with server.client() as raw:
-        for wrong in (server.url, raw):
-            with pytest.raises(
-                fencedlock.ConfigurationError, match=r"result of fencedlock\.connect"
-            ):
-                fencedlock.RLock("x", client=wrong)  # type: ignore[arg-type]
-
-
-def test_quarantine_is_a_setting_of_quorums() -> None:
+def test_quarantine_is_accepted_only_for_a_quorum() -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="only to a quorum"):
         fencedlock.connect("redis://localhost", quarantine=5)
     clients = [redis.Redis(port=port) for port in (1, 2, 3)]
@@ -188,14 +150,14 @@ def test_quarantine_is_a_setting_of_quorums() -> None:
         assert {node.quarantine_seconds for node in backend._nodes} == {60.0}
 
 
-def test_an_unknown_scheme_is_told_the_known_ones() -> None:
+def test_the_unknown_scheme_error_lists_the_supported_schemes() -> None:
     with pytest.raises(
         fencedlock.ConfigurationError, match=r"'keydb://': .* redis://.*etcd://.*valkey"
     ):
         fencedlock.connect("keydb://localhost")
 
 
-def test_none_is_the_same_as_no_setting() -> None:
+def test_a_setting_of_none_is_ignored() -> None:
     nothing: Any = dict.fromkeys(connecting.Settings.__annotations__)
     with fencedlock.connect("redis://localhost?ttl=7", **nothing) as client:
         assert client._state.ttl == 7
@@ -207,26 +169,6 @@ def test_an_unknown_argument_is_a_type_error() -> None:
             make("redis://localhost", tll=3)  # type: ignore[call-arg]
 
 
-def test_decorators_without_a_name() -> None:
-    for decorator in (fencedlock.exclusive, fencedlock.requires):
-        with pytest.raises(fencedlock.ConfigurationError, match="needs the name of a lock"):
-            decorator(print)  # type: ignore[arg-type]
-
-
-@pytest.mark.parametrize(
-    ("call", "words"),
-    [
-        (fencedlock.RLock, r"RLock\(\) takes the name"),
-        (lambda: fencedlock.Lock("x", timeout=5), "within.*max_hold"),  # type: ignore[call-arg]
-        (fencedlock.Semaphore, r"^Semaphore\(\) takes the name.*the value"),
-        (lambda: fencedlock.configure(tll=5), "configure.*mean ttl="),  # type: ignore[call-arg]
-    ],
-)
-def test_a_wrong_call_says_what_to_write(call: Callable[[], object], words: str) -> None:
-    with pytest.raises(TypeError, match=words):
-        call()
-
-
 ENDED = """
 import fencedlock, signal, sys
 assert fencedlock.asyncio.Lock
@@ -236,6 +178,8 @@ with fencedlock.RLock(sys.argv[2]):
 """
 
 
-def test_sigterm_may_release(server: RedisServer, client: fencedlock.Client, name: str) -> None:
+def test_exit_on_sigterm_releases_held_locks(
+    server: RedisServer, client: fencedlock.Client, name: str
+) -> None:
     assert subprocess.run([sys.executable, "-c", ENDED, server.url, name]).returncode == 143
     assert not client.inspect(name).locked

@@ -1,4 +1,4 @@
-"""A client that has never reached its server says at once what is wrong with its address.
+"""A client that has never reached its server fails immediately and explains the cause.
 
 The clients would retry for longer than a test may take, so no test has to measure time.
 """
@@ -61,7 +61,7 @@ CALLS: list[Callable[[fencedlock.Client], object]] = [
 
 @pytest.fixture
 def assert_told(connect: Connect, caplog: pytest.LogCaptureFixture) -> Callable[[str, str], None]:
-    """Checks that every kind of call fails with these words, and that the log adds no noise."""
+    """Checks that every kind of call fails with this message, and logs nothing irrelevant."""
 
     def check(url: str, words: str) -> None:
         with connect(url, outage_timeout=FOR_EVER) as client:
@@ -85,17 +85,19 @@ def with_tls(kind: str, server: RedisServer) -> str:
 
 
 @pytest.mark.parametrize("kind", URLS)
-def test_a_closed_port(kind: str, assert_told: Callable[[str, str], None]) -> None:
+def test_a_closed_port_fails_immediately(
+    kind: str, assert_told: Callable[[str, str], None]
+) -> None:
     assert_told(nowhere(kind), r"can't connect to .*127\.0\.0\.1.*check the address")
 
 
-def test_a_missing_socket(assert_told: Callable[[str, str], None]) -> None:
+def test_a_missing_socket_file_fails_immediately(assert_told: Callable[[str, str], None]) -> None:
     assert_told("unix:///no/such.sock", r"can't connect to .*/no/such\.sock.*check the address")
 
 
-@pytest.mark.slow  # the resolver may be
+@pytest.mark.slow  # DNS resolution can be slow
 @pytest.mark.parametrize("kind", URLS)
-def test_an_unknown_host(kind: str, connect: Connect) -> None:
+def test_an_unknown_host_fails_immediately(kind: str, connect: Connect) -> None:
     url = URLS[kind].format("a.invalid", "b.invalid", "c.invalid")
     with pytest.raises(fencedlock.BackendUnavailableError, match="check the host name"):
         connect(url, outage_timeout=FOR_EVER).RLock("x").acquire()
@@ -131,13 +133,13 @@ def web_server() -> Iterator[str]:
         ("etcd", "is not etcd|that etcd listens"),
     ],
 )
-def test_a_web_server(
+def test_a_web_server_is_reported_as_the_wrong_kind_of_server(
     scheme: str, words: str, web_server: str, assert_told: Callable[[str, str], None]
 ) -> None:
     assert_told(f"{scheme}://{web_server}", words)
 
 
-def test_a_server_of_another_kind(
+def test_a_scheme_that_does_not_match_the_server_is_reported(
     server: RedisServer, etcd_server: EtcdServer, assert_told: Callable[[str, str], None]
 ) -> None:
     address = f"127.0.0.1:{server.port}"
@@ -152,7 +154,9 @@ def test_a_server_of_another_kind(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster"])
-def test_tls_to_a_server_without_it(kind: str, server: RedisServer, connect: Connect) -> None:
+def test_tls_to_a_plaintext_server_suggests_the_doctor_command(
+    kind: str, server: RedisServer, connect: Connect
+) -> None:
     client = connect(with_tls(kind, server), outage_timeout=FOR_EVER, socket_timeout=2)
     with pytest.raises(fencedlock.BackendUnavailableError, match="fencedlock doctor"):
         client.RLock("x").acquire()
@@ -166,7 +170,7 @@ def test_the_doctor_finds_out_that_a_server_lacks_tls(
     assert "this port does not use TLS: use redis://" in capsys.readouterr().err
 
 
-def test_a_node_of_a_cluster_that_has_every_slot(
+def test_a_plain_connection_to_a_single_node_cluster_is_rejected(
     own_server: NewRedis, connect: Connect, assert_told: Callable[[str, str], None]
 ) -> None:
     node = own_server(cluster_enabled="yes", cluster_port=str(free_port()))
@@ -178,7 +182,7 @@ def test_a_node_of_a_cluster_that_has_every_slot(
 
 
 @pytest.mark.slow
-def test_a_sentinel(
+def test_sentinel_fails_on_a_wrong_scheme_but_waits_for_a_failover(
     own_server: Callable[..., Any], connect: Connect, assert_told: Callable[[str, str], None]
 ) -> None:
     service = own_server("sentinel").service
@@ -193,7 +197,7 @@ def test_a_sentinel(
 
 
 @pytest.mark.parametrize("kind", ["redis", "etcd"])
-def test_a_crowd_is_told(kind: str, connect: Connect) -> None:
+def test_all_concurrent_acquires_get_the_connection_error(kind: str, connect: Connect) -> None:
     client = connect(nowhere(kind), outage_timeout=FOR_EVER)
 
     async def crowd() -> list[bool | BaseException]:
@@ -207,7 +211,9 @@ def test_a_crowd_is_told(kind: str, connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("command", ["ls", "doctor", "demo", "run x"])
-def test_the_commands(command: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_cli_commands_report_an_unusable_url(
+    command: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     program = ["--", "true"] if command == "run x" else []
     url = f"{nowhere('redis').replace('redis', 'valkey')}?outage_timeout={FOR_EVER}"
     for wrong, words in ((url, "can't connect"), ("localhost:6379", "scheme is missing")):
@@ -216,10 +222,10 @@ def test_the_commands(command: str, capfd: pytest.CaptureFixture[str]) -> None:
         assert words in capfd.readouterr().err
 
 
-# --- what still waits, or works
+# --- cases in which the client retries or succeeds
 
 
-def test_a_quorum_needs_only_a_majority_of_right_addresses(
+def test_a_quorum_needs_only_a_majority_of_reachable_addresses(
     own_server: NewRedis, connect: Connect
 ) -> None:
     first, second = own_server(), own_server()
@@ -238,7 +244,7 @@ def test_a_quorum_needs_only_a_majority_of_right_addresses(
     back.join()
 
 
-def test_etcd_needs_only_one_right_endpoint(
+def test_etcd_needs_only_one_reachable_endpoint(
     etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
     with connect(f"etcd://127.0.0.1:{free_port()},{etcd_server.endpoint}").RLock(name) as token:
@@ -261,7 +267,7 @@ def test_an_election_may_start_before_its_server(
             election.resign()
 
 
-def test_a_forked_child_knows_that_the_address_is_right(
+def test_a_forked_child_remembers_that_the_server_was_reached(
     own_server: NewRedis, connect: Connect
 ) -> None:
     server = own_server()
@@ -280,7 +286,7 @@ def test_a_forked_child_knows_that_the_address_is_right(
 
 
 @pytest.mark.parametrize("reaction", [b"-ERR unknown command 'HELLO'\r\n", HOLD_AND_CUT])
-def test_a_proxy_that_does_not_know_hello(
+def test_acquire_works_through_a_proxy_that_rejects_hello(
     reaction: str | bytes, server: RedisServer, proxy: NewProxy, connect: Connect, name: str
 ) -> None:
     link = proxy(server)

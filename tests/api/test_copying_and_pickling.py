@@ -53,13 +53,13 @@ MAKERS: dict[str, Callable[[RedisServer], dict[str, Any]]] = {
 
 
 class OrderLock(fencedlock.RLock):
-    """A lock whose name is made from something else."""
+    """A lock whose constructor derives the lock name from an order number."""
 
     def __init__(self, order: int | str, **settings: Any) -> None:
         super().__init__(f"orders/{order}", **settings)
 
 
-def test_a_pickled_lock_of_a_user_s_class_locks_nothing_else(
+def test_unpickling_a_subclass_that_changes_the_lock_name_fails(
     server: RedisServer, connect: Connect
 ) -> None:
     pickled = pickle.dumps(OrderLock(42, client=connect(server.url)))
@@ -91,13 +91,15 @@ def test_a_copy_is_the_same_lock(
         assert handle_of(WAYS[way]({"locks": [lock, lock]})["locks"][0]).client is client
 
 
-def test_a_lock_s_own_callback_is_not_copied(client: fencedlock.Client, name: str) -> None:
+def test_deepcopy_does_not_copy_the_on_lost_callback(client: fencedlock.Client, name: str) -> None:
     watch = Watch()
     lock = client.RLock(name, on_lost=watch.told)
     assert handle_of(copy.deepcopy(lock)).on_lost == watch.told
 
 
-def test_a_copy_of_a_closed_client_s_lock_is_closed_too(server: RedisServer, name: str) -> None:
+def test_a_copied_lock_of_a_closed_client_cannot_be_acquired(
+    server: RedisServer, name: str
+) -> None:
     client = fencedlock.connect(server.url)
     lock = client.RLock(name)
     client.close()
@@ -105,7 +107,9 @@ def test_a_copy_of_a_closed_client_s_lock_is_closed_too(server: RedisServer, nam
         copy.deepcopy(lock).acquire()
 
 
-def test_a_closed_client_is_not_found(server: RedisServer, connect: Connect) -> None:
+def test_unpickling_a_closed_client_creates_a_new_client(
+    server: RedisServer, connect: Connect
+) -> None:
     first, second = connect(server.url), connect(server.url)
     packed = pickle.dumps(second)
     second.close()
@@ -119,7 +123,7 @@ def test_a_closed_client_is_not_found(server: RedisServer, connect: Connect) -> 
     assert pickle.loads(packed) is not again
 
 
-def test_a_forked_child_finds_what_it_inherited(
+def test_unpickling_in_a_forked_child_uses_the_inherited_client(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
     clients = [connect(server.url) for _ in range(2)]
@@ -155,7 +159,7 @@ for lock in (first, second):
 """
 
 
-def test_another_process_has_a_client_for_each(
+def test_distinct_clients_stay_distinct_in_another_process(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
     clients = [connect(server.url) for _ in range(2)]
@@ -207,7 +211,7 @@ def test_a_pickled_lock_reenters_the_lock_of_its_worker(
 
 
 @pytest.mark.parametrize("option", ["namespace=other", "lock_delay=1", "db=1"])
-def test_a_pickled_lock_does_not_use_a_client_that_differs(
+def test_unpickling_does_not_reuse_a_client_with_other_settings(
     option: str, server: RedisServer, connect: Connect, name: str
 ) -> None:
     url = f"redis://127.0.0.1:{server.port}"
@@ -227,7 +231,7 @@ def test_a_pickled_lock_does_not_lose_the_callback_of_its_client(
         assert recipe_of(made).settings["on_lost"] is print
 
 
-def test_the_settings_travel(
+def test_a_pickled_client_keeps_its_settings(
     server: RedisServer, connect: Connect, contender: NewContender, name: str
 ) -> None:
     client = connect(f"{server.url}?ttl=9&namespace=travels", outage_timeout=3)
@@ -260,7 +264,7 @@ def test_a_lock_on_postgresql_works_in_another_process(
     assert done.stdout.split() == [b"False"] * 3, done.stderr
 
 
-def test_only_so_many_are_kept_for_locks_that_are_gone(
+def test_the_cache_of_unpickled_clients_is_bounded(
     server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connecting, "_unpickled", {})

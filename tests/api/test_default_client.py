@@ -72,7 +72,9 @@ def is_held(client: fencedlock.Client, name: str) -> bool:
     return client.inspect(name).locked
 
 
-def test_an_idle_lock_follows(configure: Configure, make: Any, name: str) -> None:
+def test_an_idle_lock_switches_to_the_new_default_client(
+    configure: Configure, make: Any, name: str
+) -> None:
     lock = make(fencedlock, name)
     for _ in range(2):
         client = configure()
@@ -84,7 +86,9 @@ def test_an_idle_lock_follows(configure: Configure, make: Any, name: str) -> Non
         fencedlock.default_client().close()
 
 
-def test_a_held_lock_stays(configure: Configure, make: Any, name: str, other: Any) -> None:
+def test_a_held_lock_keeps_its_client_until_release(
+    configure: Configure, make: Any, name: str, other: Any
+) -> None:
     lock = make(fencedlock, name)
     old = configure()
     with lock:
@@ -96,7 +100,7 @@ def test_a_held_lock_stays(configure: Configure, make: Any, name: str, other: An
         assert is_held(new, name)
 
 
-def test_a_wait_stays(configure: Configure, make: Any, name: str) -> None:
+def test_a_lock_with_a_waiter_keeps_its_client(configure: Configure, make: Any, name: str) -> None:
     lock = make(fencedlock, name)
     old = configure()
 
@@ -113,7 +117,9 @@ def test_a_wait_stays(configure: Configure, make: Any, name: str) -> None:
         assert waiting.result()
 
 
-def test_tasks(configure: Configure, make: Any, name: str) -> None:
+def test_an_asyncio_lock_switches_clients_only_when_idle(
+    configure: Configure, make: Any, name: str
+) -> None:
     lock = make(fencedlock.asyncio, name)
 
     async def use(client: fencedlock.Client) -> bool:
@@ -163,7 +169,9 @@ def test_a_hold_is_reentered_and_renewed_with_its_client(configure: Configure, n
         assert nested == token
 
 
-def test_a_lock_with_a_client_never_moves(configure: Configure, name: str, other: Any) -> None:
+def test_a_lock_with_an_explicit_client_never_switches(
+    configure: Configure, name: str, other: Any
+) -> None:
     old = configure()
     fixed = old.RLock(name)
     following = fencedlock.RLock(name)
@@ -180,7 +188,9 @@ def test_a_lock_with_a_client_never_moves(configure: Configure, name: str, other
         fixed.acquire()
 
 
-def test_both_sides_of_a_read_write_lock_stay(configure: Configure, name: str, other: Any) -> None:
+def test_an_rwlock_keeps_its_client_while_either_side_is_held(
+    configure: Configure, name: str, other: Any
+) -> None:
     lock = fencedlock.RWLock(name)
     configure()
     with lock.read:
@@ -200,7 +210,9 @@ def test_both_sides_of_a_read_write_lock_stay(configure: Configure, name: str, o
     [fencedlock.exclusive, lambda name, busy: fencedlock.limited(name, 1, busy=busy)],
     ids=["exclusive", "limited"],
 )
-def test_decorators(configure: Configure, decorator: Any, name: str, other: Any) -> None:
+def test_a_decorator_switches_clients_only_between_calls(
+    configure: Configure, decorator: Any, name: str, other: Any
+) -> None:
     call = decorator(name, busy="skip")(lambda function: function())
 
     def switch() -> fencedlock.Client:
@@ -214,7 +226,9 @@ def test_decorators(configure: Configure, decorator: Any, name: str, other: Any)
     assert call(lambda: is_held(new, name))
 
 
-def test_inherited_settings_follow(configure: Configure, name: str) -> None:
+def test_a_lock_inherits_ttl_and_on_lost_from_the_new_default(
+    configure: Configure, name: str
+) -> None:
     lock = fencedlock.Lock(name)
     lost: list[int] = []
     for ttl in (100, 1000):
@@ -229,7 +243,7 @@ def test_inherited_settings_follow(configure: Configure, name: str) -> None:
 
 @pytest.mark.parametrize("kind", ["Lock", "RLock", "Semaphore", "write"])
 @pytest.mark.parametrize("end", ["close", "lose"])
-def test_a_lost_hold_is_left_behind(
+def test_a_lost_hold_does_not_prevent_a_client_switch(
     configure: Configure, kind: str, end: str, name: str, other: Any, server_of: ServerOf
 ) -> None:
     lock = LOCKS[kind](fencedlock, name)
@@ -250,7 +264,7 @@ def test_a_lost_hold_is_left_behind(
 
 
 @pytest.mark.parametrize("kind", ["Lock", "RLock"])
-def test_a_task_learns_that_its_client_was_closed(
+def test_a_task_gets_lock_lost_error_after_its_client_is_closed(
     configure: Configure, kind: str, name: str
 ) -> None:
     lock = LOCKS[kind](fencedlock.asyncio, name)
@@ -277,7 +291,9 @@ def test_a_task_learns_that_its_client_was_closed(
 
 
 @pytest.mark.parametrize("kind", ["Lock", "RLock"])
-def test_a_condition(configure: Configure, kind: str, name: str) -> None:
+def test_condition_wait_reacquires_with_the_new_default_client(
+    configure: Configure, kind: str, name: str
+) -> None:
     condition = threading.Condition(LOCKS[kind](fencedlock, name))
     old = configure()
     clients: list[fencedlock.Client] = []
@@ -299,7 +315,7 @@ def test_a_condition(configure: Configure, kind: str, name: str) -> None:
         assert waiting.result()
 
 
-def test_an_election(configure: Configure, name: str) -> None:
+def test_an_election_switches_clients_only_between_terms(configure: Configure, name: str) -> None:
     election = fencedlock.Election(name)
     configure()
     with election.campaign():
@@ -310,7 +326,9 @@ def test_an_election(configure: Configure, name: str) -> None:
     assert election.run(lambda _term: is_held(new, name))
 
 
-def test_closing_ends_a_run_and_an_observer(configure: Configure, name: str, other: Any) -> None:
+def test_closing_the_client_ends_election_run_and_observe(
+    configure: Configure, name: str, other: Any
+) -> None:
     election = fencedlock.Election(name)
     client = configure()
     leaders = election.observe()
@@ -357,7 +375,7 @@ def test_the_new_client_releases_after_a_dropped_exit(
     eventually(lambda: not is_held(new, name))
 
 
-def test_a_lock_that_has_moved_lets_go_of_its_old_client(name: str) -> None:
+def test_the_old_client_is_garbage_collected_after_a_switch(name: str) -> None:
     lock = fencedlock.RLock(name)
     old = weakref.ref(fencedlock.configure("memory://old"))
     with lock:
@@ -392,7 +410,7 @@ def test_threads_exclude_each_other_while_the_default_changes(
 
 
 @pytest.mark.parametrize("kind", ["Lock", "RLock", "MultiLock"])
-def test_a_change_at_each_place_of_an_acquisition(
+def test_a_client_switch_anywhere_in_acquire_leaves_one_holder(
     configure: Configure, kind: str, name: str
 ) -> None:
     lock = LOCKS[kind](fencedlock, name)
@@ -423,7 +441,7 @@ def test_a_change_at_each_place_of_an_acquisition(
 
 
 @pytest.mark.parametrize("kind", ["Lock", "RLock"])
-def test_an_interrupt_at_each_place_of_a_move(kind: str, name: str) -> None:
+def test_an_interrupt_anywhere_in_a_client_switch_leaks_no_hold(kind: str, name: str) -> None:
     lock = LOCKS[kind](fencedlock, name)
     clients = [fencedlock.configure(f"memory://{each}") for each in "ab"]
     # These keep a move from running a destructor, in which Python would ignore the interrupt.
@@ -465,7 +483,7 @@ def test_the_etcd_fence_uses_the_client_of_the_hold(
             fence.transaction(token, put={name: "2"})
 
 
-def test_metrics_follow(configure: Configure, name: str) -> None:
+def test_metrics_report_the_new_default_client(configure: Configure, name: str) -> None:
     prometheus = pytest.importorskip("fencedlock.contrib.prometheus")
     opentelemetry = pytest.importorskip("fencedlock.contrib.opentelemetry")
     from opentelemetry.sdk.metrics import MeterProvider
@@ -514,7 +532,9 @@ lock.acquire()  # the reopened client releases it at exit
 
 
 @pytest.mark.skipif(not CAN_FORK, reason="needs fork")
-def test_fork_and_exit(server: RedisServer, name: str) -> None:
+def test_the_default_client_can_change_after_fork_and_at_exit(
+    server: RedisServer, name: str
+) -> None:
     command = [sys.executable, "-c", PROCESS, server.url, name]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.stdout.splitlines() == ["child True", "waiter True", "at exit True"], done.stderr

@@ -1,17 +1,20 @@
-"""Users see only public exception classes, and these survive the way to another process."""
+"""Users see only public exception classes, which can be copied and pickled."""
 
 from __future__ import annotations
 
 import copy
+import importlib
 import multiprocessing
 import pickle
 import re
+import traceback
 from pathlib import Path
 from typing import NoReturn
 from unittest import mock
 
 import pytest
 
+import fencedlock
 from fencedlock import FencedLockError, FencingToken, errors
 from tests.docs.test_reference import MODULES, PACKAGE
 
@@ -23,7 +26,7 @@ CAUGHT_INSIDE = {
 }
 """The private exceptions. The callers of the code that raises them catch and replace them.
 
-None may inherit from a public exception, which the library passes on. Use ``with_reason`` instead.
+None may inherit from a public exception, which the library re-raises. Use ``with_reason`` instead.
 """
 
 
@@ -79,9 +82,48 @@ def test_every_error_class_can_be_the_side_effect_of_a_mock() -> None:
 
 
 @pytest.mark.slow
-def test_every_error_comes_back_from_a_pool() -> None:
+def test_every_error_propagates_from_a_multiprocessing_pool() -> None:
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         for class_name in errors.__all__:
             with pytest.raises(FencedLockError) as raised:
                 pool.apply(fail, [class_name])
             assert contents(raised.value) == contents(example(class_name))
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        fencedlock.NotOwnedError("m", lock="l"),
+        fencedlock.LockLostError("m", lock="l", token=FencingToken("l", 1), owner="o"),
+        fencedlock.StaleTokenError("m", presented=1, stored=2, lock="l"),
+        fencedlock.AcquireCancelledError("m"),
+        fencedlock.ConfigurationError("m"),
+        fencedlock.BackendError("m"),
+        fencedlock.BackendUnavailableError("m", lock="l"),
+        fencedlock.BackendMisconfiguredError("m"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_errors_survive_pickling(error: fencedlock.FencedLockError) -> None:
+    copy = pickle.loads(pickle.dumps(error))
+    assert type(copy) is type(error)
+    assert str(copy) == str(error) == "m"
+    assert vars(copy) == vars(error)
+
+
+@pytest.mark.parametrize("name", [name for name in fencedlock.__all__ if name.endswith("Error")])
+def test_both_public_paths_lead_to_the_same_error(name: str) -> None:
+    assert getattr(importlib.import_module("fencedlock.errors"), name) is getattr(fencedlock, name)
+
+
+def test_a_raised_error_is_shown_and_pickled_as_the_public_class() -> None:
+    with fencedlock.connect("memory://") as client, pytest.raises(RuntimeError) as raised:
+        client.RLock("x").release()
+    (last_line,) = traceback.format_exception_only(raised.value)
+    assert last_line.startswith("fencedlock.errors.NotOwnedError: ")
+    # Celery pickles the class of an error as well as the error.
+    packed = pickle.dumps((raised.type, raised.value, FencingToken("x", 1)))
+    assert b"fencedlock._" not in packed
+    cls, error, _ = pickle.loads(packed)
+    assert raised.type is cls is type(error) is fencedlock.NotOwnedError
+    assert (str(error), error.lock) == (str(raised.value), "x")

@@ -1,4 +1,4 @@
-"""The texts that people read in the log, in errors and in LockInfo."""
+"""The contents of log messages, error messages and LockInfo."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from fencedlock._core.wording import for_several_processes, who
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import IS_FREE_THREADED
 from fencedlock._runtime import acquiring, thread_driver
-from fencedlock.fencing.memory import MonotonicFence
 from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import Connect, NewContender, NewServer, ServerOf
 from tests.support.servers import LockServer
@@ -36,7 +35,7 @@ def server(request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
-def test_the_habits_of_filelock_are_told_what_to_write(package: Any) -> None:
+def test_filelock_style_calls_are_rejected_with_advice(package: Any) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=r"pass os\.path\.realpath\(path\)"):
         package.RLock(PurePath("data.lock"))
     with pytest.raises(TypeError, match=r"write @fencedlock\.exclusive\('data'\)"):
@@ -98,7 +97,7 @@ def test_a_long_wait_names_the_holder(
     assert f"acquired lock {name!r} after" in caplog.text
 
 
-def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
+def test_only_one_of_many_waiters_logs_the_holder(
     client: fencedlock.Client,
     connect: Connect,
     server: LockServer,
@@ -106,7 +105,7 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Each once did, and got the whole queue, so a thousand waiters brought the server down."""
+    """Regression test: every waiter used to fetch the whole queue, which does not scale."""
     told = threading.Semaphore(0)
     tell = acquiring.log_holder
 
@@ -122,7 +121,7 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
         with other.FairLock(name):
             pass
 
-    crowd = [threading.Thread(target=visit) for _ in range(15)]  # all become members
+    crowd = [threading.Thread(target=visit) for _ in range(15)]  # all wait at the server
     with client.RLock(name):
         for waiter in crowd:
             waiter.start()
@@ -134,7 +133,7 @@ def test_one_waiter_of_a_crowd_asks_who_holds_the_lock(
         waiter.join()
 
 
-def test_an_outage_has_one_line_at_its_beginning_and_one_at_its_end(
+def test_the_start_and_end_of_an_outage_are_each_logged_once(
     new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = new_server()
@@ -174,7 +173,9 @@ def test_a_forced_release_is_logged_on_both_sides(
     assert any(f"lock {name!r} was lost" in line and "force_release" in line for line in lines)
 
 
-def test_the_beginning_of_a_hold_is_told(client: fencedlock.Client, name: str) -> None:
+def test_held_since_is_the_time_of_the_outermost_acquire(
+    client: fencedlock.Client, name: str
+) -> None:
     lock = client.RLock(name)
     assert client.inspect(name).held_since is None
     before = time.time()
@@ -226,7 +227,7 @@ def test_a_timeout_names_the_holder(
 
 
 @pytest.mark.skipif(IS_FREE_THREADED, reason="the test pauses the process by keeping the GIL")
-def test_a_process_that_stood_still_says_so(
+def test_a_process_pause_that_loses_a_lock_is_logged(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     lock, heartbeat = client.RLock(name, ttl=2), client._state.scheduler
@@ -239,31 +240,6 @@ def test_a_process_that_stood_still_says_so(
     eventually(lambda: "this process was paused for" in caplog.text)
 
 
-@pytest.mark.parametrize("knows", [False, True])
-def test_a_loss_after_a_check_is_logged_and_not_raised(
-    knows: bool, client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    lock = client.RLock(name)
-
-    def check_and_lose(token: fencedlock.FencingToken) -> None:
-        with MonotonicFence().guard(token):
-            client.force_release(name)
-        if knows:
-            with pytest.raises(fencedlock.LockLostError):
-                lock.renew()
-
-    async def in_a_task() -> None:
-        async with fencedlock.asyncio.RLock(name, client=client) as token:
-            check_and_lose(token)
-
-    with lock, lock as token:
-        check_and_lose(token)
-    asyncio.run(in_a_task())
-    assert caplog.text.count("a fence accepted are valid: do not repeat them") == 2
-    with pytest.raises(fencedlock.LockLostError), lock:
-        client.force_release(name)
-
-
 @pytest.mark.parametrize(
     ("holder", "text"),
     [
@@ -274,52 +250,10 @@ def test_a_loss_after_a_check_is_logged_and_not_raised(
         ("written by another program", "written by another program"),
     ],
 )
-def test_a_holder_is_spelled_out(holder: str, text: str) -> None:
+def test_a_holder_id_is_formatted_as_readable_text(holder: str, text: str) -> None:
     assert who(holder) == text
 
 
 def test_windows_is_not_advised_to_use_the_embedded_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fencedlock._core.wording.sys", SimpleNamespace(platform="win32"))
     assert "embedded" not in for_several_processes()
-
-
-def context_managers(package: Any, client: fencedlock.Client) -> list[Any]:
-    """Return one context manager of each kind."""
-    lock = package.Lock("lock", client=client)
-    rw = package.RWLock("rw", client=client)
-    semaphore = package.Semaphore("semaphore", 2, client=client)
-    return [
-        package.RLock("rlock", client=client),
-        package.FairLock("fair", client=client),
-        lock,
-        lock.within(1),
-        lock.attaching("secret"),
-        package.MultiLock([lock]),
-        semaphore,
-        semaphore.permit(),
-        rw.read,
-        rw.write,
-    ]
-
-
-def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Connect) -> None:
-    async def enter(manager: Any) -> None:
-        async with manager:
-            pytest.fail("it was entered")
-
-    client = connect("memory://", namespace="statements")
-    for manager in context_managers(fencedlock, client):
-        with pytest.raises(TypeError, match=r"use fencedlock\.asyncio"):
-            asyncio.run(enter(manager))
-        assert list(client.locks()) == []
-
-
-def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) -> None:
-    client = connect("memory://", namespace="statements")
-    cancelling = fencedlock.asyncio.Lock("lock", client=client).cancelling()
-    term = fencedlock.asyncio.Election("election", client=client).campaign()
-    managers: list[Any] = [*context_managers(fencedlock.asyncio, client), cancelling, term]
-    for manager in managers:
-        with pytest.raises(TypeError, match="write 'async with'"), manager:
-            pytest.fail("it was entered")
-        assert list(client.locks()) == []

@@ -1,4 +1,4 @@
-"""Mocks, debuggers and documentation tools can examine our objects, and that has no effect."""
+"""Mocks, debuggers and documentation tools can examine locks and fences without side effects."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from fencedlock.fencing.redis import RedisFence
 from fencedlock.fencing.sqlite import SQLiteFence
-from tests.api.test_pickle_compatibility import LOCKS
+from tests.api.lock_classes import LOCKS
 from tests.support.fixture_types import Connect
 
 PACKAGES: tuple[Any, ...] = (fencedlock, fencedlock.asyncio)
@@ -171,7 +171,7 @@ def test_only_properties_raise_an_attribute_error(connect: Connect, name: str) -
         assert not isinstance(raised.value, AttributeError)
 
 
-def test_an_unused_lock_object_sees_the_hold_of_another_one(name: str) -> None:
+def test_an_unused_rlock_object_reports_the_current_hold(name: str) -> None:
     fencedlock.configure("memory://")
     with fencedlock.default_client() as client, client.RLock(name) as token:
         assert fencedlock.RLock(name).token == token

@@ -19,10 +19,10 @@ from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.redis import RedisFence
 from fencedlock.fencing.sqlite import SQLiteFence
+from tests.api.lock_classes import LOCKS
 
 PACKAGES = (fencedlock, fencedlock.asyncio, fencedlock.statistics)
 
-LOCKS = ("RLock", "FairLock", "Lock", "Semaphore", "BoundedSemaphore", "RWLock", "Election")
 
 WITHOUT_PICKLES = {"Cancellation", "Permit", "Statistics", "Term"}
 """The public classes whose objects make sense only in their own process."""
@@ -112,7 +112,7 @@ def test_every_public_class_has_an_example() -> None:
     assert {cls.__name__ for cls in classes - covered} == WITHOUT_PICKLES
 
 
-def test_the_paths_of_the_functions_that_pickles_call() -> None:
+def test_the_paths_of_the_unpickling_functions_are_stable() -> None:
     with fencedlock.connect("memory://") as client:
         packed = pickle.dumps([client.RLock("x"), fencedlock.NotOwnedError("message")])
         unpickler = RecordingUnpickler(packed)
@@ -120,7 +120,7 @@ def test_the_paths_of_the_functions_that_pickles_call() -> None:
     assert unpickler.paths == {*LOADERS, "fencedlock.RLock", "fencedlock.errors.NotOwnedError"}
 
 
-def test_the_names_of_the_attributes_that_pickles_set() -> None:
+def test_the_attribute_names_in_pickles_are_stable() -> None:
     with fencedlock.connect("memory://") as client:
         assert client.Semaphore("x").__reduce__()[2] == {"_is_unpickled": True}
         multi = fencedlock.MultiLock([client.RLock("x")])

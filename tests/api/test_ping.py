@@ -1,4 +1,4 @@
-"""client.ping() sends one request, waits for its answer and returns the time that it took."""
+"""client.ping() sends one request, waits for the response and returns the round-trip time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
 
-def test_it_tells_the_round_trip(backend: LockServer, connect: Connect) -> None:
+def test_ping_returns_the_round_trip_time(backend: LockServer, connect: Connect) -> None:
     client = connect(backend.url)
     began = time.monotonic()
     first, second = client.ping(), client.ping()
@@ -20,7 +20,7 @@ def test_it_tells_the_round_trip(backend: LockServer, connect: Connect) -> None:
     assert first + second <= time.monotonic() - began
 
 
-def test_a_silent_server_is_unavailable_within_the_socket_timeout(
+def test_ping_of_an_unresponsive_server_fails_after_socket_timeout(
     backend: LockServer, connect: Connect
 ) -> None:
     client = connect(backend.url, socket_timeout=0.3)
@@ -36,7 +36,9 @@ def test_a_silent_server_is_unavailable_within_the_socket_timeout(
     assert client.ping() > 0
 
 
-def test_a_closed_client_does_not_ask(backend: LockServer, connect: Connect) -> None:
+def test_ping_on_a_closed_client_raises_configuration_error(
+    backend: LockServer, connect: Connect
+) -> None:
     client = connect(backend.url)
     client.close()
     with pytest.raises(fencedlock.ConfigurationError, match="closed"):

@@ -6,6 +6,7 @@ decision, run ``python -m tests.api.test_public_names > tests/api/public_names.t
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import re
 import sys
@@ -61,6 +62,13 @@ def test_a_module_has_the_pinned_names_and_members(name: str) -> None:
 def test_every_pinned_module_exists() -> None:
     lines = PINNED.read_text("utf-8").splitlines()
     assert {line.partition(":")[0] for line in lines} == set(LISTED)
+
+
+@pytest.mark.parametrize("name", ["fencedlock", "fencedlock.asyncio", "fencedlock.statistics"])
+def test_public_names_report_no_private_module(name: str) -> None:
+    package = importlib.import_module(name)
+    modules = {getattr(getattr(package, each), "__module__", name) for each in package.__all__}
+    assert modules <= {name, "fencedlock.errors"}
 
 
 if __name__ == "__main__":

@@ -115,7 +115,7 @@ for result in [
 """
 
 
-def test_of_djangos_results_only_a_streaming_response_causes_a_warning() -> None:
+def test_only_a_streaming_django_response_causes_a_warning() -> None:
     pytest.importorskip("django")
     output = subprocess.check_output([sys.executable, "-c", DJANGO], text=True)
     assert output.split() == ["0", "0", "0", "1"]

@@ -14,16 +14,16 @@ from tests.support.fixture_types import NewContender
 from tests.support.waiting import eventually, queue_up
 
 
-def test_the_names_in_http_requests() -> None:
+def test_the_http_header_and_environ_key_are_stable() -> None:
     assert http.HEADER == "Fencing-Token"
     assert http.ENVIRON_KEY.split(".") == ["fencedlock", "token"]
 
 
-def test_the_prefix_of_a_lock_in_etcd() -> None:
+def test_the_etcd_key_prefix_is_stable() -> None:
     assert locks_prefix("fencedlock", "x").split(b"/") == [b"fencedlock", b"locks", b"x"]
 
 
-def test_the_channel_of_a_waiting_client_in_redis(
+def test_the_redis_notification_channel_name_is_stable(
     client: fencedlock.Client, raw: redis.Redis, contender: NewContender, name: str
 ) -> None:
     with client.FairLock(name):

@@ -77,7 +77,7 @@ def test_every_keyword_that_takes_seconds_takes_a_timedelta(keywords: Any) -> No
         assert "timedelta" in annotation or "float" not in annotation
 
 
-def test_settings(connect: Connect) -> None:
+def test_connect_settings_accept_a_timedelta(connect: Connect) -> None:
     for url, names in {
         "redis://h": ("ttl", "outage_timeout", "socket_timeout", "lock_delay"),
         "redis+quorum://a,b,c": ("quarantine", "token_memory"),
@@ -89,7 +89,7 @@ def test_settings(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("role", CONFLICTING_ROLE)
-def test_leases_and_timeouts(role: str, actor: Actor, other: Actor) -> None:
+def test_ttl_max_hold_and_timeout_accept_a_timedelta(role: str, actor: Actor, other: Actor) -> None:
     held = other.take(CONFLICTING_ROLE[role], "busy")
     assert actor.take(role, "busy", MOMENT) is None
     other.do(held.release)
@@ -99,7 +99,9 @@ def test_leases_and_timeouts(role: str, actor: Actor, other: Actor) -> None:
 
 
 @pytest.mark.parametrize("cls", ["RLock", "Lock"])
-def test_the_methods_of_a_lock(cls: str, actor: Actor, connect: Connect, server: Any) -> None:
+def test_lock_methods_accept_a_timedelta(
+    cls: str, actor: Actor, connect: Connect, server: Any
+) -> None:
     actor.client = connect(server.url, namespace=actor.client.id)
     lock = actor.make(cls, "x", ttl=HOUR, max_hold=24 * HOUR)
     assert b"timedelta" not in pickle.dumps(lock)
@@ -114,7 +116,7 @@ def test_the_methods_of_a_lock(cls: str, actor: Actor, connect: Connect, server:
     assert 13800 < actor.client.inspect("x").remaining <= 14400
 
 
-def test_statements_report_their_timeout_in_seconds(actor: Actor, other: Actor) -> None:
+def test_a_timedelta_timeout_is_reported_in_seconds(actor: Actor, other: Actor) -> None:
     held = [other.take("lock", "x"), other.take("permit", "pool")]
     lock = actor.make("RLock", "x")
     package = fencedlock.asyncio if hasattr(lock, "__aenter__") else fencedlock
@@ -131,7 +133,7 @@ def test_statements_report_their_timeout_in_seconds(actor: Actor, other: Actor) 
         other.do(each.release)
 
 
-def test_minus_one_second_does_not_mean_for_ever(actor: Actor, other: Actor) -> None:
+def test_a_timedelta_of_minus_one_second_does_not_wait_forever(actor: Actor, other: Actor) -> None:
     held = [other.take("permit", "pool"), other.take("term", "leader")]
     lock = actor.make("RLock", "x")
     for call in (lock.acquire, lock.within):
@@ -146,16 +148,16 @@ def test_minus_one_second_does_not_mean_for_ever(actor: Actor, other: Actor) -> 
         other.do(each.release)
 
 
-def test_keeping_for_no_time_is_a_plain_release(actor: Actor) -> None:
+def test_release_with_a_zero_keep_frees_the_lock(actor: Actor) -> None:
     actor.do(actor.take("lock", "x").release, keep=ZERO)
     assert not actor.client.inspect("x").locked
 
 
-def test_observe(other: Actor) -> None:
+def test_election_observe_accepts_a_timedelta(other: Actor) -> None:
     assert next(other.client.Election("x").observe(MOMENT)) is None
 
 
-def test_decorators(client: fencedlock.Client, name: str) -> None:
+def test_decorators_accept_a_timedelta(client: fencedlock.Client, name: str) -> None:
     @fencedlock.exclusive(name, client=client, busy="skip", timeout=ZERO, at_least=HOUR, ttl=HOUR)
     @fencedlock.limited(f"{name}/pool", 1, client=client, timeout=HOUR, max_hold=HOUR)
     def job() -> str:
@@ -165,7 +167,7 @@ def test_decorators(client: fencedlock.Client, name: str) -> None:
     assert 3000 < client.inspect(name).remaining <= 3600
 
 
-def test_the_dependency_of_fastapi(client: fencedlock.Client, name: str) -> None:
+def test_the_fastapi_dependency_accepts_a_timedelta(client: fencedlock.Client, name: str) -> None:
     fastapi = pytest.importorskip("fastapi")
     from fencedlock.contrib.fastapi import fenced
 
@@ -177,7 +179,9 @@ def test_the_dependency_of_fastapi(client: fencedlock.Client, name: str) -> None
     assert caught.value.headers == {"Retry-After": "1"}
 
 
-def test_the_redis_fence(client: fencedlock.Client, raw: redis.Redis, name: str) -> None:
+def test_redis_fence_accepts_a_timedelta(
+    client: fencedlock.Client, raw: redis.Redis, name: str
+) -> None:
     fence = RedisFence(ttl=24 * HOUR)
     with client.Lock(name) as token:
         fence.set(raw, token, f"{name}:data", 1, ttl=HOUR)
@@ -185,6 +189,6 @@ def test_the_redis_fence(client: fencedlock.Client, raw: redis.Redis, name: str)
     assert raw.ttl(fence.key(name)) > 23 * 3600
 
 
-def test_the_etcd_fence(connect: Connect) -> None:
+def test_etcd_fence_accepts_a_timedelta(connect: Connect) -> None:
     etcd = pytest.importorskip("fencedlock.fencing.etcd", exc_type=ImportError)
     assert etcd.EtcdFence(connect("etcd://h"), timeout=HOUR)._timeout == 3600

@@ -20,6 +20,7 @@ import redis.asyncio
 import fencedlock
 import fencedlock.asyncio
 from fencedlock.compat import redis_py
+from tests.support.fixture_types import Connect
 
 
 @pytest.fixture(autouse=True)
@@ -104,7 +105,7 @@ def test_type_checkers_report_the_mistake_too() -> None:
         pass
 
 
-def test_a_subclass_can_add_the_other_statement() -> None:
+def test_a_subclass_of_a_blocking_lock_can_support_async_with() -> None:
     class Both(fencedlock.Lock):
         async def __aenter__(self) -> None:
             await asyncio.to_thread(self.acquire)
@@ -114,3 +115,45 @@ def test_a_subclass_can_add_the_other_statement() -> None:
 
     asyncio.run(enter(Both("x")))
     asyncio.run(enter(mock.MagicMock(spec=Both("x"))))
+
+
+def context_managers(package: Any, client: fencedlock.Client) -> list[Any]:
+    """Return one context manager of each kind."""
+    lock = package.Lock("lock", client=client)
+    rw = package.RWLock("rw", client=client)
+    semaphore = package.Semaphore("semaphore", 2, client=client)
+    return [
+        package.RLock("rlock", client=client),
+        package.FairLock("fair", client=client),
+        lock,
+        lock.within(1),
+        lock.attaching("secret"),
+        package.MultiLock([lock]),
+        semaphore,
+        semaphore.permit(),
+        rw.read,
+        rw.write,
+    ]
+
+
+def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Connect) -> None:
+    async def enter(manager: Any) -> None:
+        async with manager:
+            pytest.fail("it was entered")
+
+    client = connect("memory://", namespace="statements")
+    for manager in context_managers(fencedlock, client):
+        with pytest.raises(TypeError, match=r"use fencedlock\.asyncio"):
+            asyncio.run(enter(manager))
+        assert list(client.locks()) == []
+
+
+def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) -> None:
+    client = connect("memory://", namespace="statements")
+    cancelling = fencedlock.asyncio.Lock("lock", client=client).cancelling()
+    term = fencedlock.asyncio.Election("election", client=client).campaign()
+    managers: list[Any] = [*context_managers(fencedlock.asyncio, client), cancelling, term]
+    for manager in managers:
+        with pytest.raises(TypeError, match="write 'async with'"), manager:
+            pytest.fail("it was entered")
+        assert list(client.locks()) == []

@@ -1,4 +1,4 @@
-"""Locks for tasks on a server of each kind."""
+"""Overrides the ``client`` fixture, so that the asyncio tests run on every kind of server."""
 
 from __future__ import annotations
 

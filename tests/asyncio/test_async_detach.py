@@ -1,4 +1,4 @@
-"""Tasks detach and attach holds."""
+"""detach(), attach() and attaching() of the locks in fencedlock.asyncio."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def free(lock: Any) -> None:
 
 
 @CLASSES
-def test_a_statement_whose_body_detaches_it_does_not_release_it(
+def test_async_with_does_not_release_a_detached_lock(
     cls: Any, client: fencedlock.Client, backend: LockServer, name: str
 ) -> None:
     async def main() -> None:
@@ -67,7 +67,9 @@ def test_a_statement_whose_body_detaches_it_does_not_release_it(
     asyncio.run(main())
 
 
-def test_threads_and_tasks_pass_it_to_each_other(client: fencedlock.Client, name: str) -> None:
+def test_a_detached_lock_passes_between_threads_and_tasks(
+    client: fencedlock.Client, name: str
+) -> None:
     blocking = client.RLock(name)
     blocking.acquire()
     token, secret = blocking.token, blocking.detach()
@@ -117,7 +119,7 @@ def test_a_cancelled_detach_releases_the_lock(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nobody has the secret then."""
+    """The caller never receives the secret, so nobody could attach the lock."""
     bound = client._state.entry(name).bound
     began, go_on = threading.Event(), threading.Event()
     is_suspended = threading.Event()
@@ -164,7 +166,7 @@ def test_a_cancelled_detach_releases_the_lock(
     asyncio.run(main())
 
 
-def test_a_server_that_is_away_is_asked_again(
+def test_attach_retries_during_an_outage(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()
@@ -193,7 +195,7 @@ def test_a_server_that_is_away_is_asked_again(
 
 
 @CLASSES
-def test_statements_around_and_inside_of_an_attached_hold(
+def test_async_with_does_not_release_a_reattached_hold(
     cls: Any, client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -205,7 +207,7 @@ def test_statements_around_and_inside_of_an_attached_hold(
         await free(lock)
         async with lock:
             await lock.attach(await lock.detach())
-        assert lock.depth == 1  # the statement has released nothing
+        assert lock.depth == 1  # the async with block has released nothing
         await lock.release()
         await free(lock)
         assert not handle_of(lock)._task_statements
@@ -213,7 +215,7 @@ def test_statements_around_and_inside_of_an_attached_hold(
     asyncio.run(main())
 
 
-def test_a_statement_after_a_loss_releases_what_its_task_has_acquired_since(
+def test_async_with_releases_a_lock_reacquired_after_a_loss(
     client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -229,7 +231,9 @@ def test_a_statement_after_a_loss_releases_what_its_task_has_acquired_since(
     asyncio.run(main())
 
 
-def test_of_two_tasks_only_one_attaches_it(client: fencedlock.Client, name: str) -> None:
+def test_only_one_of_two_concurrent_attach_calls_succeeds(
+    client: fencedlock.Client, name: str
+) -> None:
     async def main() -> None:
         lock = Lock(name, client=client)
         await lock.acquire()
@@ -244,7 +248,7 @@ def test_of_two_tasks_only_one_attaches_it(client: fencedlock.Client, name: str)
     asyncio.run(main())
 
 
-def test_another_task_tries_again_after_one_was_cancelled(
+def test_attach_can_be_retried_after_a_cancelled_attach(
     client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -271,7 +275,7 @@ def test_another_task_tries_again_after_one_was_cancelled(
     asyncio.run(main())
 
 
-def test_a_detach_that_is_cancelled_at_the_end_of_its_loop_is_given_up(
+def test_a_cancelled_detach_releases_even_after_the_loop_closes(
     client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bound = client._state.entry(name).bound

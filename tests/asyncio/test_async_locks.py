@@ -1,4 +1,4 @@
-"""What tasks can do with the locks of fencedlock.asyncio."""
+"""Lock, RLock and FairLock of fencedlock.asyncio: ownership, ordering, timeouts and lost locks."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_tasks_exclude_each_other_and_threads(
     assert backend.leftovers(name) == set()
 
 
-def test_who_has_lost_a_shared_lock_does_not_act_for_the_next_holder(
+def test_a_task_that_lost_a_lock_cannot_release_the_next_hold(
     client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -123,9 +123,7 @@ def _eventually_count(client: fencedlock.Client, name: str, count: int) -> None:
         pass
 
 
-def test_releases_that_nobody_awaits_are_sent_all_the_same(
-    client: fencedlock.Client, name: str
-) -> None:
+def test_a_release_is_sent_even_if_not_awaited(client: fencedlock.Client, name: str) -> None:
     async def main() -> None:
         lock = RLock(name, client=client)
         for _ in range(3):
@@ -143,7 +141,7 @@ def test_releases_that_nobody_awaits_are_sent_all_the_same(
         pass
 
 
-def test_a_release_may_be_awaited_by_several_and_in_any_order(
+def test_releases_can_be_awaited_repeatedly_and_in_any_order(
     client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -164,9 +162,7 @@ def test_a_release_may_be_awaited_by_several_and_in_any_order(
     asyncio.run(main())
 
 
-def test_an_acquire_looks_whether_it_is_nested_when_it_begins(
-    client: fencedlock.Client, name: str
-) -> None:
+def test_acquire_checks_for_reentrancy_when_awaited(client: fencedlock.Client, name: str) -> None:
     async def main() -> None:
         lock = RLock(name, client=client)
         first, second = lock.acquire(), lock.acquire()
@@ -183,7 +179,7 @@ def test_an_acquire_looks_whether_it_is_nested_when_it_begins(
     asyncio.run(main())
 
 
-def test_a_statement_that_ends_after_a_loss_says_so_whoever_held_the_lock_since(
+def test_async_with_reports_a_loss_after_another_task_held_the_lock(
     client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -205,7 +201,7 @@ async def _take_and_release(lock: Lock) -> None:
         pass
 
 
-def test_a_lock_belongs_to_its_handle(client: fencedlock.Client, name: str) -> None:
+def test_a_lock_can_be_released_by_another_task(client: fencedlock.Client, name: str) -> None:
     async def main() -> None:
         lock = Lock(name, client=client)
 
@@ -230,7 +226,7 @@ async def _release(lock: Lock) -> None:
 
 
 @pytest.mark.parametrize("cls", [Lock, FairLock])
-def test_waiters_of_a_fair_lock_are_served_in_the_order_in_which_they_asked(
+def test_waiting_tasks_acquire_a_fair_lock_in_fifo_order(
     cls: type, client: fencedlock.Client, name: str
 ) -> None:
     order: list[int] = []
@@ -249,10 +245,10 @@ def test_waiters_of_a_fair_lock_are_served_in_the_order_in_which_they_asked(
     assert order == list(range(30))
 
 
-def test_the_first_tasks_of_a_loop_stand_in_the_order_in_which_they_asked(
+def test_the_first_tasks_of_a_new_loop_acquire_in_fifo_order(
     client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
 ) -> None:
-    """Some ask before the channel for notifications is open, and others after that."""
+    """Some tasks call acquire() before the notification channel is open, and others afterwards."""
     holder, order = connect(backend.url, ttl=10).RLock(name), []
 
     async def visit(number: int) -> None:
@@ -299,7 +295,7 @@ def test_the_owner_is_the_task_that_calls_acquire(client: fencedlock.Client, nam
     asyncio.run(main())
 
 
-def test_a_timeout_and_a_try_leave_nothing(
+def test_timed_out_and_non_blocking_acquires_leave_no_waiter(
     client: fencedlock.Client, backend: LockServer, name: str
 ) -> None:
     async def main() -> None:
@@ -324,14 +320,14 @@ def test_a_timeout_and_a_try_leave_nothing(
 
 
 @pytest.mark.parametrize("cls", [Lock, RLock, FairLock])
-def test_a_wait_in_the_queue_ends_with_its_timeout(
+def test_a_queued_acquire_returns_promptly_at_its_timeout(
     cls: type[Any], client: fencedlock.Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
-    """Whatever else the waiter has to do comes later: its first keepalive is due after 3.3 s."""
+    """Only the timeout can wake the waiter in time: its first keepalive is due after 3.3 s."""
 
     async def main() -> None:
         lock = cls(name, client=patient)
-        for _ in range(2):  # the first one also opens the connection for messages
+        for _ in range(2):  # the first call also opens the notification connection
             begun = time.monotonic()
             assert not await lock.acquire(timeout=0.5)
             assert time.monotonic() - begun < 3
@@ -342,7 +338,9 @@ def test_a_wait_in_the_queue_ends_with_its_timeout(
         asyncio.run(main())
 
 
-def test_what_has_to_be_awaited_says_so(client: fencedlock.Client, name: str) -> None:
+def test_bool_of_an_unawaited_result_raises_type_error(
+    client: fencedlock.Client, name: str
+) -> None:
     async def main() -> None:
         lock = RLock(name, client=client)
         with pytest.raises(TypeError, match="await it"):
@@ -375,7 +373,7 @@ def test_arguments_are_checked_when_the_call_is_made(client: fencedlock.Client, 
 
 
 @pytest.mark.needs(Feature.KEEP)
-def test_keep_closes_the_lock(client: fencedlock.Client, name: str) -> None:
+def test_release_with_keep_delays_the_next_acquire(client: fencedlock.Client, name: str) -> None:
     async def main() -> None:
         lock = RLock(name, client=client)
         await lock.acquire()
@@ -392,7 +390,9 @@ def test_keep_closes_the_lock(client: fencedlock.Client, name: str) -> None:
     asyncio.run(main())
 
 
-def test_a_lock_that_is_lost_says_so(client: fencedlock.Client, name: str) -> None:
+def test_a_loss_sets_lost_calls_on_lost_and_raises_lock_lost_error(
+    client: fencedlock.Client, name: str
+) -> None:
     told: list[str] = []
 
     async def on_lost(lost: RLock, reason: str) -> None:
@@ -433,78 +433,7 @@ def test_a_lock_that_is_lost_says_so(client: fencedlock.Client, name: str) -> No
     assert len(told) >= 1
 
 
-def test_a_cancelling_statement_can_be_used_only_once(client: fencedlock.Client, name: str) -> None:
-    """After a loss, a second use would turn an ordinary cancellation into LockLostError."""
-
-    async def main() -> None:
-        lock = RLock(name, client=client)
-        statement = lock.cancelling()
-
-        async def use() -> None:
-            async with statement:
-                pass
-
-        first, concurrent = await asyncio.gather(use(), use(), return_exceptions=True)
-        assert first is None
-        assert isinstance(concurrent, RuntimeError)
-        with pytest.raises(RuntimeError, match="call cancelling"):
-            await use()
-        assert not await lock.locked()
-
-    asyncio.run(main())
-
-
-def test_a_body_is_cancelled_when_the_lease_is_lost(client: fencedlock.Client, name: str) -> None:
-    async def main() -> None:
-        lock = RLock(name, client=client)
-        task = asyncio.current_task()
-        assert task is not None
-        with pytest.raises(fencedlock.LockLostError, match="was lost while held"):
-            async with lock.cancelling() as token:
-                assert lock.token == token
-                await asyncio.to_thread(client.force_release, name)
-                renewal = lock.renew()
-                await asyncio.wait((asyncio.ensure_future(_swallow(renewal)),))
-                await asyncio.sleep(60)
-        assert task.cancelling() == 0
-        async with lock.cancelling():  # it is a new statement, and nothing is lost
-            await asyncio.sleep(0)
-        assert not await lock.locked()
-
-    asyncio.run(main())
-
-
-async def _swallow(answer: Any) -> None:
-    with pytest.raises(fencedlock.LockLostError):
-        await answer
-
-
-def test_a_cancellation_by_others_stays_one(client: fencedlock.Client, name: str) -> None:
-    async def main() -> None:
-        lock = RLock(name, client=client)
-        inside = asyncio.Event()
-
-        async def body() -> None:
-            async with lock.cancelling():
-                inside.set()
-                await asyncio.sleep(60)
-
-        task = asyncio.create_task(body())
-        await inside.wait()
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-        assert task.cancelled()
-        assert await lock.acquire(timeout=5)
-        lock.release()
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.5), lock.cancelling():
-                await asyncio.sleep(60)
-
-    asyncio.run(main())
-
-
-def test_a_task_that_waits_for_the_thread_of_its_loop_is_told(
+def test_waiting_for_the_loop_thread_raises_would_deadlock_error(
     client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -514,7 +443,7 @@ def test_a_task_that_waits_for_the_thread_of_its_loop_is_told(
             await lock.acquire()
         with pytest.raises(fencedlock.WouldDeadlockError, match="held by thread 'MainThread'"):
             await Lock(name, client=client).acquire()
-        assert lock.token == token  # the thread's hold is around all that its loop does
+        assert lock.token == token  # the thread's hold covers everything in its event loop
 
     with client.RLock(name) as token:
         asyncio.run(main())
@@ -541,7 +470,9 @@ async def _take(lock: RLock) -> None:
 
 
 @pytest.mark.parametrize("cls", CLASSES)
-def test_a_handle_can_be_copied_and_shown(cls: type, client: fencedlock.Client, name: str) -> None:
+def test_an_asyncio_lock_supports_copy_pickle_and_repr(
+    cls: type, client: fencedlock.Client, name: str
+) -> None:
     lock = cls(name, client=client, ttl=7)
     assert copy.copy(lock) is copy.deepcopy(lock) is lock
     twin = pickle.loads(pickle.dumps(lock))
@@ -549,7 +480,7 @@ def test_a_handle_can_be_copied_and_shown(cls: type, client: fencedlock.Client, 
     assert f"<unlocked fencedlock.asyncio.{cls.__name__} object name={name!r}" in repr(lock)
 
 
-def test_a_closed_client_ends_the_waiting(client: fencedlock.Client, name: str) -> None:
+def test_aclose_cancels_a_waiting_acquire(client: fencedlock.Client, name: str) -> None:
     async def main() -> None:
         lock, other = FairLock(name, client=client), Lock(name, client=client)
         await other.acquire()
@@ -566,10 +497,10 @@ def test_a_closed_client_ends_the_waiting(client: fencedlock.Client, name: str) 
 
 
 @pytest.mark.slow
-def test_a_crowd_of_tasks_on_a_healthy_server_meets_no_outage_and_keeps_its_order(
+def test_many_tasks_cause_no_false_outage_and_keep_fifo_order(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With some backends, threads make the calls of a loop, and there are few threads."""
+    """With some backends, a small thread pool sends the requests of an event loop."""
     order: list[int] = []
 
     async def wait(number: int) -> None:

@@ -1,6 +1,6 @@
-"""A cancelled acquire, and a cancelled release, leave nothing, wherever the cancellation comes.
+"""Cancelling acquire() and release(), and cancelling(), which cancels a task that loses its lock.
 
-``FENCEDLOCK_EXAMPLES=1000 pytest -s tests/asyncio/test_cancellation.py`` tries more often, and
+``FENCEDLOCK_EXAMPLES=1000 pytest -s tests/asyncio/test_cancellation.py`` runs more rounds, and
 shows how long the next waiter waited.
 """
 
@@ -23,11 +23,11 @@ from tests.support.servers import LockServer
 
 TIMES = int(os.environ.get("FENCEDLOCK_EXAMPLES", "200"))
 LATEST_SECONDS = 5.0
-"""The next waiter has the lock by then. If the lock were held by nobody, it would wait for 10 s."""
+"""The next waiter's timeout. A leaked hold would block that waiter for the TTL of 10 s."""
 
 
 class Scene:
-    """A lock, whose holders are counted, and a victim that is cancelled."""
+    """Two objects for one lock, and a count of its holders. The task of ``victim`` is cancelled."""
 
     def __init__(self, victim: Any, other: Any) -> None:
         self.victim = victim
@@ -146,7 +146,7 @@ CASES: list[Callable[[Scene], Awaitable[None]]] = [
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("cls", [Lock, FairLock, RLock])
-def test_nothing_is_left(
+def test_cancellation_leaves_no_holder_or_waiter_behind(
     cls: type,
     case: Callable[[Scene], Awaitable[None]],
     client: fencedlock.Client,
@@ -180,3 +180,83 @@ def test_nothing_is_left(
         f"{server_kind} {cls.__name__} {case.__name__}: {TIMES} times, the next waiter waited "
         f"{1000 * sorted(waits)[len(waits) // 2]:.2f} ms, at most {1000 * max(waits):.1f} ms"
     )
+
+
+@pytest.mark.smoke
+def test_a_cancelling_context_manager_can_be_used_only_once(
+    client: fencedlock.Client, name: str
+) -> None:
+    """After a loss, a second use would turn an ordinary cancellation into LockLostError."""
+
+    async def main() -> None:
+        lock = RLock(name, client=client)
+        statement = lock.cancelling()
+
+        async def use() -> None:
+            async with statement:
+                pass
+
+        first, concurrent = await asyncio.gather(use(), use(), return_exceptions=True)
+        assert first is None
+        assert isinstance(concurrent, RuntimeError)
+        with pytest.raises(RuntimeError, match="call cancelling"):
+            await use()
+        assert not await lock.locked()
+
+    asyncio.run(main())
+
+
+@pytest.mark.smoke
+def test_cancelling_cancels_the_block_when_the_lock_is_lost(
+    client: fencedlock.Client, name: str
+) -> None:
+    async def main() -> None:
+        lock = RLock(name, client=client)
+        task = asyncio.current_task()
+        assert task is not None
+        with pytest.raises(fencedlock.LockLostError, match="was lost while held"):
+            async with lock.cancelling() as token:
+                assert lock.token == token
+                await asyncio.to_thread(client.force_release, name)
+                renewal = lock.renew()
+                await asyncio.wait((asyncio.ensure_future(_swallow(renewal)),))
+                await asyncio.sleep(60)
+        assert task.cancelling() == 0
+        async with lock.cancelling():  # the earlier loss does not affect a new block
+            await asyncio.sleep(0)
+        assert not await lock.locked()
+
+    asyncio.run(main())
+
+
+async def _swallow(answer: Any) -> None:
+    with pytest.raises(fencedlock.LockLostError):
+        await answer
+
+
+@pytest.mark.smoke
+def test_cancelling_propagates_an_external_cancellation(
+    client: fencedlock.Client, name: str
+) -> None:
+    async def main() -> None:
+        lock = RLock(name, client=client)
+        inside = asyncio.Event()
+
+        async def body() -> None:
+            async with lock.cancelling():
+                inside.set()
+                await asyncio.sleep(60)
+
+        task = asyncio.create_task(body())
+        await inside.wait()
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert task.cancelled()
+        assert await lock.acquire(timeout=5)
+        lock.release()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.5), lock.cancelling():
+                await asyncio.sleep(60)
+
+    asyncio.run(main())

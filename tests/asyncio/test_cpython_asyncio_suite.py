@@ -1,9 +1,9 @@
-"""CPython's own tests of ``asyncio.Lock``, unmodified, judge our Lock.
+"""Runs CPython's unmodified tests of asyncio's Lock and Semaphore against fencedlock.asyncio.
 
-They are written for a lock in one process, which changes hands within one turn of the loop, and
-they look at its private list of waiters. An adapter gives them what a lock behind a network can't
-have: ``asyncio.sleep(0)`` waits until nothing is under way, ``locked()`` does not ask the server,
-``_waiters`` lists what the waiting tasks await, and ``repr`` has CPython's form.
+The tests assume an in-process lock that is handed off within one iteration of the event loop, and
+they read its private list of waiters. An adapter emulates that: ``asyncio.sleep(0)`` waits until no
+request is in flight, ``locked()`` does not query the server, ``_waiters`` lists the futures of the
+waiting tasks, and ``repr`` has CPython's format.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ except ImportError:
     pytest.skip("this Python comes without its test package", allow_module_level=True)
 
 CANT_PASS = {
-    "LockTests.test_cancel_release_race": "a cancellation and a grant in one turn of the loop: "
-    "here a grant comes by the network",
-    "SemaphoreTests.test_acquire_fifo_order_2": "of two who hold at once, the later may wake "
-    "first, because an answer can overtake a message",
+    "LockTests.test_cancel_release_race": "it cancels and grants in one loop iteration: "
+    "our grants arrive over the network",
+    "SemaphoreTests.test_acquire_fifo_order_2": "of two concurrent holders, the later may wake "
+    "first, because a response can overtake a notification",
     "SemaphoreTests.test_acquire_fifo_order_4": "it reads the private counter between two turns "
     "of the loop",
     "SemaphoreTests.test_repr": "it changes the private list of waiters, and reads CPython's repr",
@@ -45,7 +45,7 @@ _numbers = itertools.count(1)
 
 
 def adapter(client: fencedlock.Client) -> SimpleNamespace:
-    """Return what the tests take for the module ``asyncio``."""
+    """Return the replacement for the ``asyncio`` module in CPython's tests."""
     locks: list[Any] = []
 
     class Lock(fencedlock.asyncio.Lock):
@@ -81,10 +81,10 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
             hold = handle_of(self).hold()
             info = await self.info()
             return (
-                self._under_way == len(self._claims())  # nobody connects, or asks
-                and len(self._waiters) == len(self._claims())  # nobody's answer is on its way
+                self._under_way == len(self._claims())  # no task is connecting or sending
+                and len(self._waiters) == len(self._claims())  # no response is pending
                 and not any(each.done() for each in self._waiters)  # nobody is waking up to poll
-                and (info.locked or not info.waiters)  # nobody is about to take it
+                and (info.locked or not info.waiters)  # no hand-off is pending
                 and info.owner == (hold and hold.claim_id)
                 and {claim.id for claim in self._claims()} == {each.owner for each in info.waiters}
                 and hold is handle_of(self).hold()
@@ -162,7 +162,7 @@ def adapter(client: fencedlock.Client) -> SimpleNamespace:
         await asyncio.sleep(seconds)
         if seconds == 0:
             for lock in locks:
-                while not await lock.is_quiet():  # noqa: ASYNC110 - it asks the server
+                while not await lock.is_quiet():  # noqa: ASYNC110 - it polls the server
                     await asyncio.sleep(0)
 
     names = {name: getattr(asyncio, name) for name in dir(asyncio) if not name.startswith("__")}
@@ -182,7 +182,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
     "case",
     ["LockTests", pytest.param("SemaphoreTests", marks=pytest.mark.needs(Feature.SHARED_LOCKS))],
 )
-def test_suite(
+def test_cpython_asyncio_lock_tests_pass(
     case: str, backend: LockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, cls = connect(backend.url, ttl=10), getattr(test_locks, case)
@@ -190,7 +190,7 @@ def test_suite(
     names = [each for each in names if f"{case}.{each}" not in CANT_PASS]
     result = unittest.TestResult()
     for name in names:
-        # Each test has a loop of its own, and must not await what an earlier one has begun.
+        # Each test has a loop of its own, and must not await an earlier test's operations.
         monkeypatch.setattr(test_locks, "asyncio", adapter(client))
         cls(name).run(result)
     assert result.wasSuccessful(), "".join(text for _, text in result.failures + result.errors)

@@ -1,4 +1,4 @@
-"""Locks in several loops, in loops that are blocked or end badly, and in other kinds of loops."""
+"""asyncio locks with multiple, blocked or closed event loops, and with uvloop and eager tasks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ from tests.support.waiting import eventually as eventually_here
 TTL_SECONDS = 1.0
 
 
-def test_a_lock_serves_one_loop_after_another(client: fencedlock.Client, name: str) -> None:
+def test_a_lock_can_be_reused_in_successive_event_loops(
+    client: fencedlock.Client, name: str
+) -> None:
     locks = [cls(f"{name}/{cls.__name__}", client=client) for cls in (Lock, RLock, FairLock)]
 
     async def main() -> list[int]:
@@ -64,9 +66,7 @@ def test_loops_in_two_threads_exclude_each_other(client: fencedlock.Client, name
     assert (inside, most) == (0, 1)
 
 
-def test_a_lock_is_held_by_its_handle_from_one_loop_to_the_next(
-    client: fencedlock.Client, name: str
-) -> None:
+def test_a_lock_stays_held_after_its_event_loop_ends(client: fencedlock.Client, name: str) -> None:
     lock = Lock(name, client=client)
 
     async def take() -> fencedlock.FencingToken:
@@ -82,7 +82,7 @@ def test_a_lock_is_held_by_its_handle_from_one_loop_to_the_next(
     asyncio.run(give_back())
     assert not client.inspect(name).locked
     asyncio.run(take())
-    lock.release()  # no loop runs, so the background does it
+    lock.release()  # no loop runs, so a background thread sends the release
     eventually_here(lambda: not client.inspect(name).locked)
 
 
@@ -101,10 +101,10 @@ def test_a_blocked_loop_keeps_its_locks(
     assert not client.inspect(name).locked
 
 
-def test_the_waiters_of_a_blocked_loop_are_passed_over(
+def test_the_waiters_of_a_blocked_loop_are_skipped(
     client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
-    """They get the lock later, as if their connection had been cut."""
+    """The skipped waiters get the lock later, as if their connection had been cut."""
     short = connect(backend.url, ttl=TTL_SECONDS)
     blocked, go_on = threading.Event(), threading.Event()
     got: list[str] = []
@@ -132,7 +132,7 @@ def test_the_waiters_of_a_blocked_loop_are_passed_over(
     other.join()
     waited = time.monotonic() - begun
     assert got == ["other"]
-    # Its grant lasts until the server counts it as dead: one waiter TTL after its last keepalive.
+    # The blocked waiter's grant expires one waiter TTL after its last keepalive.
     assert waited < 20
     print(
         f"the next waiter had the lock after {waited:.2f} s, with a waiter TTL of {TTL_SECONDS} s"
@@ -148,7 +148,7 @@ def _visit(lock: fencedlock.FairLock, got: list[str]) -> None:
 
 
 @pytest.mark.slow
-def test_a_loop_that_was_closed_without_a_shutdown_leaves_nothing(
+def test_a_loop_closed_without_shutdown_leaks_no_session_or_keys(
     client: fencedlock.Client, backend: LockServer, name: str
 ) -> None:
     loop = asyncio.new_event_loop()
@@ -174,7 +174,7 @@ def test_a_loop_that_was_closed_without_a_shutdown_leaves_nothing(
     eventually_here(lambda: backend.leftovers(name) <= {":withdrawn"})
 
 
-def test_a_closed_client_closes_the_connections_of_a_loop_that_does_not_run(
+def test_client_close_closes_the_connections_of_a_stopped_loop(
     connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     client = connect(backend.url, ttl=10)
@@ -232,7 +232,9 @@ def test_on_lost_is_called_although_the_loop_is_closed(
 
 
 @pytest.mark.parametrize("kind", ["uvloop", "eager tasks"])
-def test_other_kinds_of_loops(kind: str, client: fencedlock.Client, name: str) -> None:
+def test_locks_work_with_uvloop_and_eager_tasks(
+    kind: str, client: fencedlock.Client, name: str
+) -> None:
     if kind == "uvloop":
         uvloop = pytest.importorskip("uvloop", reason="uvloop is not installed")
         make: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
@@ -315,7 +317,7 @@ else:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["error", "interrupt", "stop", "kill"])
-def test_the_end_of_a_program_leaves_nothing_beyond_one_lease(
+def test_locks_become_free_however_an_asyncio_program_exits(
     how: str, client: fencedlock.Client, backend: LockServer, name: str
 ) -> None:
     ended = subprocess.run(
@@ -346,7 +348,7 @@ def test_the_end_of_a_program_leaves_nothing_beyond_one_lease(
         assert backend.leftovers(name) <= {":withdrawn"}
 
 
-def test_a_fork_leaves_the_loop_to_the_parent(
+def test_a_forked_child_inherits_no_holds_or_loop_sessions(
     client: fencedlock.Client, backend: LockServer, name: str
 ) -> None:
     code = f"""
@@ -393,10 +395,10 @@ print("done")
     assert ended.stdout == "done\n", ended.stderr
 
 
-def test_a_closed_client_leaves_nothing_of_busy_tasks(
+def test_aclose_releases_the_locks_of_busy_tasks(
     client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
-    """Neither of acquisitions and releases under way, nor of releases that nobody awaits."""
+    """This includes acquisitions and releases in progress, and releases that are not awaited."""
 
     async def work(lock: Any) -> None:
         while True:
@@ -423,7 +425,7 @@ def test_a_closed_client_leaves_nothing_of_busy_tasks(
 
 
 @pytest.mark.slow
-def test_many_loops_leave_connections_to_the_heartbeat(
+def test_many_event_loops_do_not_starve_lease_renewal(
     connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     client, loops = connect(backend.url, ttl=2), 40
@@ -470,7 +472,9 @@ def test_callbacks_run_in_the_loop_of_the_holder(client: fencedlock.Client, name
     asyncio.run(main())
 
 
-def test_tasks_of_a_loop_that_was_closed_wait_no_more(client: fencedlock.Client, name: str) -> None:
+def test_waiters_of_a_closed_loop_are_removed_from_the_queue(
+    client: fencedlock.Client, name: str
+) -> None:
     async def leave_a_waiter() -> None:
         abandoned.append(asyncio.create_task(FairLock(name, client=client).acquire()))
         await waiting(holder, 1)
@@ -491,7 +495,7 @@ def test_tasks_of_a_loop_that_was_closed_wait_no_more(client: fencedlock.Client,
 
 
 @pytest.mark.parametrize("iterations", [1, 2])
-def test_a_task_is_collected_quietly_if_its_loop_was_closed_during_a_request(
+def test_closing_a_loop_during_a_request_causes_no_gc_warning(
     iterations: int, client: fencedlock.Client, name: str
 ) -> None:
     async def visit(name: str) -> None:
@@ -519,7 +523,7 @@ def test_a_task_is_collected_quietly_if_its_loop_was_closed_during_a_request(
         eventually_here(is_collected)
 
 
-def test_the_end_of_a_loop_with_a_crowd_of_waiters_is_quiet(
+def test_loop_shutdown_with_many_waiters_reports_no_errors(
     client: fencedlock.Client, name: str
 ) -> None:
     failures: list[Any] = []

@@ -1,4 +1,4 @@
-"""``embedded://`` is one server for one user in any environment, and behaves in a container.
+"""``embedded://`` runs one server per user in any environment, including containers.
 
 Each test runs as a user of its own, in a user namespace. The user has no entry in ``/etc/passwd``,
 and the server of the person who runs the tests stays untouched.
@@ -192,7 +192,7 @@ def test_process_1_of_a_container_is_left_with_no_zombie(user: User, starts: boo
         ("", "mode=700,size=4k", 0, "No space left on device"),
     ],
 )
-def test_with_nowhere_to_write_it_says_what_to_do(
+def test_an_unwritable_folder_is_rejected_with_advice(
     user: User, scratch: Path, path: str, options: str, flags: int, reason: str
 ) -> None:
     said = user.run(f"embedded://{scratch}{path}", mounts=(tmpfs(scratch, options, flags),))

@@ -1,4 +1,4 @@
-"""A client that finds a newer format refuses and changes nothing. See decision 39."""
+"""A client that finds a newer data format raises an error and changes nothing. See decision 39."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def server_kind(deployment: str) -> str:
 
 @pytest.fixture
 def store(backend: Any, deployment: str, name: str) -> Iterator[Store]:
-    """Does to the lock ``name`` what a later version would do."""
+    """Converts the data of the lock ``name`` as a later version of fencedlock would."""
     if deployment == "postgresql":
         database = Database(backend)
         yield OnPostgreSQL(database)
@@ -132,7 +132,7 @@ def lock_makers(client: fencedlock.Client, deployment: str) -> list[Callable[[st
     return [client.RLock, client.FairLock, *([] if deployment == "quorum" else shared)]
 
 
-def test_no_operation_uses_a_converted_lock(
+def test_every_operation_rejects_a_lock_in_a_newer_format(
     store: Store, deployment: str, connect: Connect, name: str
 ) -> None:
     with connect(store.url) as earlier:
@@ -173,7 +173,7 @@ def test_no_operation_uses_a_converted_lock(
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_a_holder_changes_nothing(
+def test_renew_and_release_do_not_modify_a_newer_format(
     store: Store, deployment: str, is_shared: bool, connect: Connect, name: str
 ) -> None:
     if is_shared and deployment == "quorum":
@@ -215,7 +215,7 @@ def test_a_waiter_gets_the_error_and_the_holder_loses_the_lock(
         lock.release()
 
 
-def test_other_locks_still_work_and_the_format_ends_with_the_data(
+def test_a_newer_format_affects_only_its_lock_until_deleted(
     store: Store, backend: Any, deployment: str, connect: Connect, name: str
 ) -> None:
     if deployment == "postgresql":
@@ -227,7 +227,7 @@ def test_other_locks_still_work_and_the_format_ends_with_the_data(
     assert visit(client.RLock(name))
 
 
-def test_a_cleanup_is_not_retried() -> None:
+def test_a_cleanup_is_not_retried_after_a_format_error() -> None:
     def release(_timeout_seconds: float) -> None:
         raise newer_format("server", "2")
 

@@ -145,7 +145,7 @@ def test_listeners_and_other_processes_get_the_password(
 
 @pytest.mark.slow
 @on("postgresql", "redis", "etcd")
-def test_a_function_that_fails_gives_a_clear_error_and_is_called_again(
+def test_a_failing_password_function_is_reported_and_retried(
     login: Login, connect: Connect, gate: threading.Event, caplog: pytest.LogCaptureFixture
 ) -> None:
     def raises() -> str:
@@ -177,7 +177,7 @@ def test_a_function_that_fails_gives_a_clear_error_and_is_called_again(
     shown(unavailable, "function has not returned in time", gate.wait, 0.1)
 
 
-def test_the_result_of_a_slow_function_serves_the_retry(gate: threading.Event) -> None:
+def test_a_retry_uses_the_late_result_of_a_slow_password_function(gate: threading.Event) -> None:
     threads = []
 
     def slow() -> str:
@@ -200,7 +200,7 @@ def test_the_result_of_a_slow_function_serves_the_retry(gate: threading.Event) -
         last_gate.set()
 
 
-def test_a_late_result_gives_way_to_a_current_one(gate: threading.Event) -> None:
+def test_a_current_password_is_preferred_to_a_late_result(gate: threading.Event) -> None:
     threads = []
 
     def slow_at_first() -> str:
@@ -219,7 +219,7 @@ def test_a_late_result_gives_way_to_a_current_one(gate: threading.Event) -> None
     assert password.get(60, was_reached=True) == "second"
 
 
-def test_a_call_that_hangs_does_not_hold_up_the_retry(gate: threading.Event) -> None:
+def test_a_hanging_password_function_does_not_block_the_retry(gate: threading.Event) -> None:
     calls: list[Callable[[], object]] = [lambda: SECRET, gate.wait]
     password = Password(lambda: calls.pop()())
     with pytest.raises(fencedlock.BackendUnavailableError):

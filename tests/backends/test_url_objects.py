@@ -1,4 +1,4 @@
-"""The objects in which other packages keep a URL are targets, like the URL itself."""
+"""connect() accepts the URL objects of SQLAlchemy, pydantic and urllib."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ every_wrapper = pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
 
 @every_wrapper
 @pytest.mark.parametrize("scheme", ["redis", "postgresql+asyncpg"])
-def test_the_object_means_what_its_text_means(
+def test_a_url_object_is_parsed_like_its_string(
     wrap: Callable[[str], object], scheme: str, connect: Connect
 ) -> None:
     url = f"{scheme}://joe:{SECRET}%40%2F%20+@h:1/0?namespace=a%20b%2Bc"
@@ -43,7 +43,7 @@ def test_the_object_means_what_its_text_means(
 
 
 @every_wrapper
-def test_a_pickle_needs_only_fencedlock(
+def test_a_pickled_client_does_not_depend_on_the_url_class(
     wrap: Callable[[str], object], server_of: ServerOf, connect: Connect, name: str
 ) -> None:
     client = connect(wrap(server_of("postgresql").url))
@@ -55,7 +55,7 @@ def test_a_pickle_needs_only_fencedlock(
         assert connect(server_of("postgresql").url).inspect(name).locked
 
 
-def test_the_parts_of_sqlalchemys_url_may_hold_anything() -> None:
+def test_a_sqlalchemy_url_can_contain_special_characters() -> None:
     options = {"options": "-c search_path=a+b"}
     url = sqlalchemy.URL.create("postgresql", None, "***", "/run/pg", 5, "a?b#c", options)
     address = parsed(unwrapped(url))
@@ -70,7 +70,7 @@ def test_sqlalchemys_url_keeps_all_its_hosts() -> None:
     assert parsed(unwrapped(url)).options == {"host": "a,b", "port": "1,2"}
 
 
-def test_a_hidden_password_is_explained() -> None:
+def test_a_masked_password_is_rejected_with_advice() -> None:
     of_sqlalchemy = str(sqlalchemy.make_url(f"postgresql://joe:{SECRET}@h/db"))
     for url in (of_sqlalchemy, f"redis://:{pydantic.SecretStr(SECRET)}@h"):
         with pytest.raises(fencedlock.ConfigurationError, match="pass the URL object itself"):

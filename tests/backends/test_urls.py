@@ -1,6 +1,6 @@
-"""What a URL may contain, for every scheme.
+"""URL parsing and validation in connect(), for every scheme.
 
-A wrong URL is refused before any I/O. Nothing shows a password.
+An invalid URL is rejected before any I/O. No repr, error or log message shows a password.
 """
 
 from __future__ import annotations
@@ -143,7 +143,9 @@ def test_an_error_shows_no_password(url: str, monkeypatch: pytest.MonkeyPatch) -
     st.text(alphabet=":/@?#[]%&=+,; \n.ü1a", max_size=6),
     st.text(alphabet=":/@?#[]%&=+,; \n.ü1a", max_size=6),
 )
-def test_no_spelling_of_a_password_shows_it(scheme: str, before: str, after: str) -> None:
+def test_a_password_with_special_characters_is_never_shown(
+    scheme: str, before: str, after: str
+) -> None:
     """The secret is never shown, whatever surrounds it in the user part of the URL."""
     try:
         with fencedlock.connect(f"{scheme}://joe:{before}{SECRET}{after}@h:1/0") as client:
@@ -165,7 +167,7 @@ BEGINNINGS = [
 
 
 def assert_hides_secret(url: str) -> None:
-    """Check that the URL is refused without the secret, or that it is only in a password."""
+    """Check that the URL is rejected without showing the secret, or uses it only as a password."""
     try:
         with fencedlock.connect(url) as client:
             address = parsed(url)
@@ -219,7 +221,7 @@ def test_a_misplaced_url_on_the_command_line_is_not_shown(
     assert SECRET not in capsys.readouterr().err
 
 
-def test_the_parts_of_a_url_show_no_login() -> None:
+def test_the_repr_of_a_parsed_url_hides_the_credentials() -> None:
     address = parsed("etcd://S3cret:S3cret@h")
     settings = settings_of(address)
     assert (settings.user, settings.password) == (SECRET, SECRET)
@@ -247,7 +249,9 @@ def test_a_refused_password_is_not_shown(own_server: NewRedis, connect: Connect)
     assert SECRET not in everything_told(caught.value)
 
 
-def test_a_password_may_hold_anything(own_server: NewRedis, connect: Connect) -> None:
+def test_a_quoted_password_can_contain_special_characters(
+    own_server: NewRedis, connect: Connect
+) -> None:
     server, password = own_server(), "a:b/c@d#e?f%g h+i&j=[k]"
     with server.client() as raw:
         raw.config_set("requirepass", password)
@@ -265,12 +269,14 @@ def test_a_password_may_hold_anything(own_server: NewRedis, connect: Connect) ->
         raw.config_set("requirepass", "")
 
 
-# --- how a URL is read
+# --- URL parsing
 
 
 @pytest.mark.parametrize("topology", ["", "+sentinel", "+cluster", "+quorum"])
 @pytest.mark.parametrize(("alias", "scheme"), [("valkey", "redis"), ("valkeys", "rediss")])
-def test_valkey_stands_for_redis(alias: str, scheme: str, topology: str) -> None:
+def test_valkey_schemes_are_aliases_of_redis_schemes(
+    alias: str, scheme: str, topology: str
+) -> None:
     assert parsed(f"{alias}{topology}://h").scheme == scheme + topology
 
 
@@ -303,14 +309,16 @@ def test_all_spellings_of_a_url_have_the_same_locks(own_server: NewRedis, connec
         ("h1:7000,h2:7000", "redis+cluster://"),
     ],
 )
-def test_an_address_is_told_that_its_scheme_is_missing(address: str, example: str) -> None:
+def test_an_address_without_a_scheme_is_rejected_with_an_example(
+    address: str, example: str
+) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="scheme is missing") as caught:
         fencedlock.connect(address)
     assert f"write it as {example}" in str(caught.value)
     assert SECRET not in everything_told(caught.value)
 
 
-def test_the_parts_of_a_url() -> None:
+def test_a_url_is_split_into_percent_decoded_parts() -> None:
     address = parsed("redis://joe:s%40@[fe80::1%25eth0]:7,b/%30?a=%26+b&c=")
     assert (address.scheme, address.user, address.password) == ("redis", "joe", "s@")
     assert address.hosts == (Host("fe80::1%eth0", 7), Host("b", None))
@@ -337,7 +345,7 @@ def plain(settings: dict[str, Any]) -> dict[str, Any]:
         "unix://joe:pw@/run/p%20q.sock?db=3",
     ],
 )
-def test_redis_py_reads_the_same(url: str) -> None:
+def test_redis_urls_are_parsed_as_in_redis_py(url: str) -> None:
     ours = client_of(parsed(url), 5.0).connection_pool
     theirs = redis.ConnectionPool.from_url(url)
     assert ours.connection_class is theirs.connection_class
@@ -363,14 +371,14 @@ QUERY = "ttl=12.5&namespace=shop%2Fa&outage_timeout=7&socket_timeout=2"
 
 @pytest.mark.parametrize("url", SCHEMES.values(), ids=SCHEMES)
 class TestSettings:
-    def test_they_stand_in_the_query(self, url: str, connect: Connect) -> None:
+    def test_settings_are_read_from_the_query_string(self, url: str, connect: Connect) -> None:
         client = connect(f"{url}?{QUERY}")
         table = client._state
         assert (table.ttl, table.outage_timeout) == (12.5, 7)
         assert table.backend.request_timeout_seconds == 2
         assert client._namespace == "shop/a"
 
-    def test_an_argument_wins(self, url: str, connect: Connect) -> None:
+    def test_an_argument_overrides_the_query_string(self, url: str, connect: Connect) -> None:
         client = connect(
             f"{url}?{QUERY}", ttl=30, namespace="fencedlock", outage_timeout=30, socket_timeout=5
         )
@@ -381,13 +389,15 @@ class TestSettings:
 
     @pytest.mark.parametrize("setting", ["ttl", "outage_timeout", "socket_timeout", "lock_delay"])
     @pytest.mark.parametrize("text", ["soon", "-1", "nan", "inf"])
-    def test_wrong_seconds(self, url: str, setting: str, text: str) -> None:
+    def test_an_invalid_duration_in_the_query_is_rejected(
+        self, url: str, setting: str, text: str
+    ) -> None:
         with pytest.raises(
             fencedlock.ConfigurationError, match=rf"{setting} must be a number of seconds .*{text}"
         ):
             fencedlock.connect(f"{url}?{setting}={text}")
 
-    def test_unknown_options(self, url: str) -> None:
+    def test_an_unknown_query_option_is_rejected(self, url: str) -> None:
         for query in ("tll=3", "a=1&ttl=3", "tll"):
             with pytest.raises(
                 fencedlock.ConfigurationError, match=r"unknown option (tll|a)=.* such as ttl="
@@ -396,13 +406,13 @@ class TestSettings:
 
 
 @pytest.mark.parametrize("text", ["%7Bx%7D", "%25", "a%0Ab"])
-def test_wrong_namespaces(text: str) -> None:
+def test_an_invalid_namespace_in_the_query_is_rejected(text: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=r"namespace must be a str without"):
         fencedlock.connect(f"redis://h?namespace={text}")
 
 
 @pytest.mark.parametrize("scheme", ["redis", "embedded"])
-def test_token_memory_stands_in_the_query(scheme: str, connect: Connect) -> None:
+def test_token_memory_is_read_from_the_query_or_an_argument(scheme: str, connect: Connect) -> None:
     backend = connect(f"{SCHEMES[scheme]}?token_memory=3600")._state.backend
     assert backend.scripts is scripts_of(3600.0)  # type: ignore[attr-defined]
     again = pickle.loads(pickle.dumps(connect(SCHEMES[scheme], token_memory=90).RLock("x")))
@@ -439,7 +449,9 @@ class TestEnvironment:
         if connecting._default is not None:
             connecting._default.close()
 
-    def test_settings_stand_there(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_settings_are_read_from_environment_variables(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", "redis://localhost:1/0?ttl=3")
         monkeypatch.setenv("FENCEDLOCK_TTL", "12")
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
@@ -456,7 +468,9 @@ class TestEnvironment:
     @pytest.mark.parametrize(
         "setting", ["TTL", "NAMESPACE", "OUTAGE_TIMEOUT", "SOCKET_TIMEOUT", "TOKEN_MEMORY"]
     )
-    def test_a_wrong_one_is_named(self, setting: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_invalid_environment_variable_is_named_in_the_error(
+        self, setting: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", "redis://localhost:1/0")
         monkeypatch.setenv(f"FENCEDLOCK_{setting}", "{soon}")
         with pytest.raises(
@@ -465,7 +479,7 @@ class TestEnvironment:
         ):
             fencedlock.RLock("x").acquire()
 
-    def test_other_clients_do_not_read_it(
+    def test_connect_with_a_url_ignores_the_environment(
         self, monkeypatch: pytest.MonkeyPatch, connect: Connect
     ) -> None:
         monkeypatch.setenv("FENCEDLOCK_TTL", "12")
@@ -492,7 +506,9 @@ def tls(own_server: NewRedis, tmp_path: Path) -> tuple[int, Path]:
 
 
 class TestCertificates:
-    def test_another_host_s_is_refused(self, tls: tuple[int, Path], connect: Connect) -> None:
+    def test_a_certificate_for_another_host_is_rejected(
+        self, tls: tuple[int, Path], connect: Connect
+    ) -> None:
         port, trusted = tls
         with pytest.raises(fencedlock.BackendError, match="certificate"):
             connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={trusted}").RLock("x").acquire(False)
@@ -500,7 +516,7 @@ class TestCertificates:
             with connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={trusted}&{option}").RLock("x"):
                 pass
 
-    def test_the_name_is_checked_whatever_redis_py_does_by_default(self) -> None:
+    def test_the_hostname_is_verified_by_default(self) -> None:
         """Versions of redis-py before 6 do not check it by default."""
         for url, checks in (
             ("rediss://h", True),
@@ -511,7 +527,7 @@ class TestCertificates:
             assert settings.get("ssl_check_hostname") is checks
 
 
-# --- targets that are no URL
+# --- other targets, and repeated options
 
 
 @pytest.mark.parametrize(
@@ -529,7 +545,7 @@ class TestCertificates:
     ],
     ids=lambda target: type(target).__name__,
 )
-def test_what_is_no_url_and_no_client_is_told_what_to_pass(target: Any) -> None:
+def test_a_target_of_an_unsupported_type_is_rejected_with_advice(target: Any) -> None:
     with pytest.raises(
         fencedlock.ConfigurationError,
         match=r"can't connect through a \w+: pass a URL or a synchronous client",
@@ -552,7 +568,7 @@ def test_an_option_may_be_repeated_with_the_same_value() -> None:
     assert parsed("redis://h?ttl=5&ttl=5").options == {"ttl": "5"}
 
 
-def test_text_of_another_class_is_a_url(connect: Connect) -> None:
+def test_a_str_subclass_is_accepted_as_a_url(connect: Connect) -> None:
     class Hidden(str):
         __slots__ = ()
 
@@ -564,9 +580,18 @@ def test_text_of_another_class_is_a_url(connect: Connect) -> None:
     assert type(recipe_of(client).url) is str
 
 
-def test_connecting_does_not_parse_python(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before Python 3.11.8, ``ast.parse`` may raise SystemError if two threads call it."""
+def test_connect_does_not_call_ast_parse(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before Python 3.11.8, ``ast.parse`` may raise SystemError."""
     with monkeypatch.context() as patch:
         patch.delattr(ast, "parse")
         for url in ("redis://localhost", "rediss://localhost"):
             fencedlock.connect(url).close()
+
+
+def test_the_password_is_hidden_in_client_repr_and_url_errors(connect: Connect) -> None:
+    client = connect("redis://joe:sesame@127.0.0.1:1/0")
+    assert "sesame" not in repr(client)
+    assert "'redis://127.0.0.1:1/0'" in repr(client)
+    with pytest.raises(fencedlock.ConfigurationError) as caught:
+        connect("redis://:sesame@h:99999")
+    assert "sesame" not in str(caught.value)

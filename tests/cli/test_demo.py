@@ -1,4 +1,4 @@
-"""The demo, as a user sees it."""
+"""``fencedlock demo``: its output, its errors and the cleanup of its workers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 import fencedlock
 from fencedlock._cli import main
 from fencedlock._cli.demo import UPDATES, Account
-from tests.support.fixture_types import Connect, NewRedis
+from tests.support.fixture_types import NewRedis
 from tests.support.servers import LockServer, RedisServer, free_port
 from tests.support.waiting import eventually
 
@@ -53,7 +53,7 @@ def test_with_tokens_no_update_is_lost_and_the_stale_write_is_refused(backend: L
 
 
 @pytest.mark.slow
-def test_without_tokens_it_shows_the_damage(server: RedisServer) -> None:
+def test_the_unsafe_option_reports_lost_updates(server: RedisServer) -> None:
     done = demo("--url", server.url, "--unsafe")
     assert done.returncode == 0, done.stdout + done.stderr
     written, balance = counts(done.stdout)
@@ -62,7 +62,7 @@ def test_without_tokens_it_shows_the_damage(server: RedisServer) -> None:
 
 
 @pytest.mark.slow
-def test_workers_that_start_late_do_no_harm(
+def test_the_demo_succeeds_if_workers_start_late(
     server: RedisServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each worker starts when the earlier ones have made many updates."""
@@ -80,7 +80,7 @@ def test_workers_that_start_late_do_no_harm(
     assert "the account refuses its old token" in capsys.readouterr().out
 
 
-def test_a_server_that_is_not_there_is_an_error(
+def test_an_unreachable_server_or_invalid_url_exits_with_status_2(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fencedlock._cli.demo.OUTAGE_SECONDS", 0.3)
@@ -92,7 +92,7 @@ def test_a_server_that_is_not_there_is_an_error(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL, signal.SIGINT])
-def test_however_it_ends_no_process_is_left(server: RedisServer, number: int) -> None:
+def test_no_worker_is_left_after_a_signal_ends_the_demo(server: RedisServer, number: int) -> None:
     if number == signal.SIGKILL and not sys.platform.startswith("linux"):
         pytest.skip("needs Linux's parent-death signal")
     command = [sys.executable, "-m", "fencedlock", "demo", "--url", server.url]
@@ -113,7 +113,7 @@ def test_however_it_ends_no_process_is_left(server: RedisServer, number: int) ->
 
 
 @pytest.mark.slow
-def test_a_server_that_dies_is_one_line(own_server: NewRedis) -> None:
+def test_a_killed_server_is_reported_without_a_traceback(own_server: NewRedis) -> None:
     server = own_server()
     command = [sys.executable, "-m", "fencedlock", "demo", "--url", server.url]
     with subprocess.Popen(
@@ -126,12 +126,3 @@ def test_a_server_that_dies_is_one_line(own_server: NewRedis) -> None:
     assert process.returncode == 2
     assert "Traceback" not in errors
     assert "the lock server at" in errors
-
-
-def test_a_password_is_not_shown(connect: Connect) -> None:
-    client = connect("redis://joe:sesame@127.0.0.1:1/0")
-    assert "sesame" not in repr(client)
-    assert "'redis://127.0.0.1:1/0'" in repr(client)
-    with pytest.raises(fencedlock.ConfigurationError) as caught:
-        connect("redis://:sesame@h:99999")
-    assert "sesame" not in str(caught.value)

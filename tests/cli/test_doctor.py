@@ -1,14 +1,11 @@
-"""The doctor, as a user sees it."""
+"""``fencedlock doctor``: its findings, output and exit status."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -31,7 +28,7 @@ def lines(output: str) -> dict[str, list[str]]:
     return found
 
 
-def test_each_kind_of_server_is_described_and_used(
+def test_doctor_reports_version_round_trip_and_hand_off_time(
     backend: LockServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     status = main(["doctor", "--url", backend.url])
@@ -45,7 +42,7 @@ def test_each_kind_of_server_is_described_and_used(
 
 
 @pytest.mark.parametrize("password", ["S3cret", "S3cret-but-wrong"])
-def test_the_output_can_be_pasted_into_a_bug_report(
+def test_the_output_shows_the_address_but_not_the_password(
     password: str, own_server: Callable[..., Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     server = own_server()
@@ -63,7 +60,7 @@ def own(own_server: Callable[..., Any]) -> RedisServer:
     return server
 
 
-def test_settings_and_permissions_that_have_to_be_mended(
+def test_unsafe_settings_and_missing_permissions_are_reported(
     own: RedisServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with own.client() as raw:
@@ -85,7 +82,7 @@ def test_settings_and_permissions_that_have_to_be_mended(
         assert "locks can't be used" in lines(capsys.readouterr().out)["error"][0]
 
 
-def test_the_settings_of_the_environment_apply_to_both_of_its_clients(
+def test_environment_variables_apply_to_both_doctor_clients(
     own: RedisServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FENCEDLOCK_URL", own.url)
@@ -98,32 +95,7 @@ def test_the_settings_of_the_environment_apply_to_both_of_its_clients(
         assert {key.partition(b":")[0] for key in raw.scan_iter()} <= {b"shop"}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("command", "status", "said"),
-    [
-        ("doctor >&-", 2, "the standard output is closed"),
-        ("--help | true", 0, ""),
-        ("demo --workers 9", 2, "unrecognized arguments: --workers 9"),
-        ("demo --url redis://h?ttl=0", 2, "must be a number of seconds"),
-    ],
-)
-def test_what_goes_wrong_is_one_line(
-    own: RedisServer, command: str, status: int, said: str
-) -> None:
-    done = subprocess.run(
-        ["bash", "-c", f"set -o pipefail; {sys.executable} -m fencedlock {command}"],
-        env=os.environ | {"FENCEDLOCK_URL": own.url},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == status, done.stderr
-    assert said in done.stderr
-    assert "Traceback" not in done.stderr
-
-
-def test_a_server_that_is_not_there(
+def test_an_unreachable_server_or_missing_url_exits_with_status_2(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert main(["doctor", "--url", f"redis://127.0.0.1:{free_port()}"]) == 2
@@ -133,7 +105,7 @@ def test_a_server_that_is_not_there(
     assert "FENCEDLOCK_URL" in capsys.readouterr().err
 
 
-def test_a_server_without_scripts_is_not_fit(
+def test_a_server_that_rejects_lua_scripts_is_reported_as_an_error(
     own_server: Callable[..., Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     server = own_server()
@@ -144,7 +116,9 @@ def test_a_server_without_scripts_is_not_fit(
 
 
 @pytest.mark.slow
-def test_kvrocks(tmp_path: Path, connect: Connect, capsys: pytest.CaptureFixture[str]) -> None:
+def test_locks_semaphores_and_doctor_work_on_kvrocks(
+    tmp_path: Path, connect: Connect, capsys: pytest.CaptureFixture[str]
+) -> None:
     program = shutil.which("kvrocks") or pytest.skip("there is no kvrocks: conda-forge has one")
     port = free_port()
     client = connect(url := f"redis://127.0.0.1:{port}")

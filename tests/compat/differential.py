@@ -307,7 +307,7 @@ class Run:
 
 
 class Bench:
-    """Compares one of our classes with its original. The server must be that of one test."""
+    """Compares a drop-in class with its original. Flushes the server, so don't share the server."""
 
     def __init__(self, cls: Any, server: RedisServer) -> None:
         self.library = next(LIBRARIES[each] for each in cls.__mro__ if each in LIBRARIES)

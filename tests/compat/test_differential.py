@@ -1,4 +1,7 @@
-"""Our locks give the results of the originals. ``FENCEDLOCK_EXAMPLES=10000`` tries more."""
+"""The drop-in locks behave like the originals on generated sequences of calls.
+
+Set ``FENCEDLOCK_EXAMPLES=10000`` to run more sequences.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from tests.support.generated_inputs import examples
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("cls", LIBRARIES, ids=label)
-def test_results_and_errors_agree(cls: type, own_server: NewRedis) -> None:
+def test_results_and_errors_match_the_original_lock(cls: type, own_server: NewRedis) -> None:
     server = own_server()
     count = int(os.environ.get("FENCEDLOCK_EXAMPLES", examples(300)))
     totals = Bench(cls, server).compare(range(count))

@@ -50,7 +50,7 @@ assert threading.active_count() == 1
 
 
 @pytest.mark.slow
-def test_django_s_caches(own_server: NewRedis) -> None:
+def test_django_cache_locks_interoperate_with_django_redis(own_server: NewRedis) -> None:
     urls = [own_server().url for _ in range(2)]
     subprocess.run([sys.executable, "-c", DJANGO, *urls], check=True)
 

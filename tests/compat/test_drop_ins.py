@@ -1,4 +1,4 @@
-"""What programs do with the original locks besides calling their methods, and the tokens."""
+"""The drop-in locks of ``fencedlock.compat``: interoperability, fencing tokens and renewal."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
@@ -33,7 +34,7 @@ ISSUE_TOKEN = redis.Redis().register_script(_ISSUE_TOKEN).sha.encode()
 
 
 @each_of(*DROP_INS)
-def test_old_and_new_workers_exclude_each_other(cls: type, locks: Locks) -> None:
+def test_original_and_drop_in_locks_exclude_each_other(cls: type, locks: Locks) -> None:
     old, new = locks(original_of(cls)), locks(cls)
     for holder, competitor in ((old, new), (new, old)):
         assert holder.acquire()
@@ -44,7 +45,7 @@ def test_old_and_new_workers_exclude_each_other(cls: type, locks: Locks) -> None
 
 
 @each_of(*DROP_INS)
-def test_a_hold_ends_at_its_timeout_while_the_holder_lives(cls: type, locks: Locks) -> None:
+def test_a_lock_expires_at_its_timeout_while_the_holder_is_alive(cls: type, locks: Locks) -> None:
     first, second = locks(cls, 1), locks(cls, 600)
     assert first.acquire()
     stale = first.token
@@ -68,7 +69,9 @@ def test_a_hold_ends_at_its_timeout_while_the_holder_lives(cls: type, locks: Loc
         "redis_lock.Lock(r, name)",
     ],
 )
-def test_a_hold_outlasts_its_process(lock: str, end: str, server: RedisServer, name: str) -> None:
+def test_a_lock_stays_held_after_its_process_exits(
+    lock: str, end: str, server: RedisServer, name: str
+) -> None:
     program = f"""if True:
         import os, sys, redis
         from fencedlock.compat import redis_lock, redis_py
@@ -84,7 +87,7 @@ def test_a_hold_outlasts_its_process(lock: str, end: str, server: RedisServer, n
 
 
 @each_of(*DROP_INS)
-def test_another_object_extends_and_releases(cls: type, locks: Locks, raw: Any) -> None:
+def test_another_lock_object_can_extend_and_release(cls: type, locks: Locks, raw: Any) -> None:
     holder = locks(cls)
     assert holder.acquire()
     worker = locks(cls).adopt(holder)
@@ -106,7 +109,7 @@ def test_deleting_the_key_clears_a_stale_lock(cls: type, locks: Locks, raw: Any)
 
 
 @each_of(*DROP_INS)
-def test_unit_tests_on_fakeredis(cls: type, locks: Locks) -> None:
+def test_drop_ins_work_on_fakeredis(cls: type, locks: Locks) -> None:
     pytest.importorskip("lupa")
     fake: Any = fakeredis.FakeAsyncRedis if "Async" in cls.__name__ else fakeredis.FakeRedis
     shared = fakeredis.FakeServer()
@@ -125,7 +128,7 @@ def test_unit_tests_on_fakeredis(cls: type, locks: Locks) -> None:
 
 @each_of(*DROP_INS)
 @pytest.mark.parametrize("token_key", [TOKEN_KEY, "lock:last-token"])
-def test_an_acl_with_a_prefix(
+def test_tokens_increase_under_an_acl_with_a_key_prefix(
     cls: type, token_key: str, locks: Locks, own_server: NewRedis
 ) -> None:
     server = own_server()
@@ -158,7 +161,7 @@ def test_a_server_that_refuses_the_token_still_grants_the_lock(
 
 
 @each_of(*DROP_INS)
-def test_a_lost_request_for_the_token_fails_only_the_token(
+def test_a_lost_token_request_fails_fencing_token_but_not_acquire(
     cls: type, locks: Locks, server: RedisServer, proxy: NewProxy
 ) -> None:
     link = proxy(server)
@@ -259,7 +262,9 @@ def test_tokens_rise_after_a_clock_step_and_an_empty_restart(
 
 
 @each_of(*DROP_INS)
-def test_released_names_leave_one_key(cls: type, locks: Locks, own_server: NewRedis) -> None:
+def test_only_the_token_key_remains_after_release(
+    cls: type, locks: Locks, own_server: NewRedis
+) -> None:
     server = own_server()
     for number in range(5):
         locks.key = f"lock:{number}"
@@ -273,7 +278,9 @@ def test_released_names_leave_one_key(cls: type, locks: Locks, own_server: NewRe
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["cluster", "sentinel"])
-def test_clusters_and_sentinel(topology: str, locks: Locks, own_server: Any) -> None:
+def test_tokens_increase_on_clusters_and_sentinel(
+    topology: str, locks: Locks, own_server: Any
+) -> None:
     server = own_server(topology)
     sentinel = None
     if topology == "sentinel":
@@ -295,14 +302,14 @@ def test_clusters_and_sentinel(topology: str, locks: Locks, own_server: Any) -> 
 
 
 @pytest.mark.parametrize("key", [3312345, b"\xff", "", "x#slot1"])
-def test_a_name_is_whatever_redis_py_takes(raw: Any, key: object) -> None:
+def test_any_redis_py_key_is_accepted_as_a_name(raw: Any, key: object) -> None:
     lock = redis_py.Lock(raw, key)
     with lock:
         assert lock.fencing_token
         assert not redis_py.Lock(raw, key).acquire(blocking=False)
 
 
-def test_a_client_of_valkey_py(server: RedisServer, name: str) -> None:
+def test_a_valkey_py_client_is_accepted(server: RedisServer, name: str) -> None:
     class ValkeyLock(redis_py.Lock):
         # redis-py keeps the first client's scripts in the class, and those of one package do not
         # catch the other package's NoScriptError.
@@ -315,7 +322,7 @@ def test_a_client_of_valkey_py(server: RedisServer, name: str) -> None:
 
 
 @each_of(redis_py.Lock, redis_lock.Lock)
-def test_unit_tests_with_a_mock_for_redis(cls: type, locks: Locks) -> None:
+def test_acquire_works_with_a_mock_redis_client(cls: type, locks: Locks) -> None:
     locks(cls)  # the originals keep the scripts of their first client for ever
     assert locks(cls, server=mock.MagicMock()).acquire()
 
@@ -345,7 +352,7 @@ def test_a_task_whose_lock_has_expired_keeps_its_stale_token(
     asyncio.run(main())
 
 
-def test_a_forked_child_releases(server: RedisServer, name: str) -> None:
+def test_a_forked_child_can_release_the_parents_lock(server: RedisServer, name: str) -> None:
     program = f"""if True:
         import os, redis, fencedlock.compat.redis_py as ours
         lock = ours.Lock(redis.Redis.from_url({server.url!r}), {name!r}, 60)
@@ -390,7 +397,7 @@ def wait_for_renewal(raw: Any, key: str) -> None:
 
 
 @RENEWABLE
-def test_renewal_on_request(
+def test_renews_extends_the_ttl_until_release(
     cls: type,
     locks: Locks,
     raw: Any,
@@ -405,28 +412,29 @@ def test_renewal_on_request(
     lock.set_expiry(600)
     sent = len(link.requests)
     eventually(lambda: len(link.requests) > sent + 1)
-    assert raw.ttl(locks.key) > 500  # a renewal shortens nothing
+    assert raw.ttl(locks.key) > 500  # a renewal never shortens the TTL
     lock.release()
     assert "fencedlock-renewal" not in [thread.name for thread in threading.enumerate()]
 
 
 @RENEWABLE
-def test_renewal_ends_with_the_lock_object(cls: type, locks: Locks, raw: Any) -> None:
+def test_renewal_stops_when_the_lock_is_garbage_collected(
+    cls: type, locks: Locks, raw: Any
+) -> None:
     assert locks(renewed(cls), 1).acquire()
     collect_garbage()
     eventually(lambda: not raw.exists(locks.key))
 
 
-def test_renewal_ends_with_the_acquiring_thread(raw: Any, name: str) -> None:
+def test_renewal_stops_when_the_acquiring_thread_exits(raw: Any, name: str) -> None:
     lock = renewed(redis_py.Lock)(raw, name, 1)
-    thread = threading.Thread(target=lock.acquire)
-    thread.start()
-    thread.join()
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lock.acquire).result()
     eventually(lambda: not lock.locked())
 
 
 @RENEWABLE
-def test_renewal_reports_a_loss(
+def test_renewal_logs_a_lost_lock(
     cls: type, locks: Locks, raw: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     lock = locks(renewed(cls), 2)
@@ -437,7 +445,9 @@ def test_renewal_reports_a_loss(
 
 
 @each_of(redis_py.AsyncLock)
-def test_a_cancelled_scope_releases(cls: type, server: RedisServer, name: str) -> None:
+def test_the_lock_is_released_in_a_cancelled_anyio_scope(
+    cls: type, server: RedisServer, name: str
+) -> None:
     """anyio, and so FastAPI, cancels every await in a cancelled scope."""
 
     async def main() -> None:

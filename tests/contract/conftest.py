@@ -1,18 +1,22 @@
-"""The contract runs once per backend and per kind of contender."""
+"""Fixtures that run each contract test once per backend and per kind of contender."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
 
 import fencedlock
+from tests.contract.contract_helpers import REQUEST_SECONDS, TTL_SECONDS, Queue
 from tests.support.actors import Actor, NewActor
 from tests.support.contenders import Contender
+from tests.support.executors import UnrelatedThreads
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import SERVER_KINDS, LockServer
+from tests.support.waiting import eventually
 
 
 @pytest.fixture(params=list(dict.fromkeys([*SERVER_KINDS, "memory"])))
@@ -46,3 +50,35 @@ def actor(request: pytest.FixtureRequest, backend: LockServer) -> Iterator[NewAc
             return stack.enter_context(closing(Actor(request.param, client)))
 
         yield make
+
+
+@pytest.fixture
+def queued(client: fencedlock.Client, name: str) -> Iterator[Queue]:
+    """Starts a call in a thread, and returns its future once the call is waiting in the queue."""
+
+    def begin(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
+        before, made = len(client.inspect(name).waiters), threads.submit(call, *args, **kwargs)
+        eventually(lambda: made.done() or len(client.inspect(name).waiters) > before)
+        assert not made.done(), made.result()
+        return made
+
+    with UnrelatedThreads(8) as threads:
+        yield begin
+        client.close()
+
+
+@pytest.fixture
+def wire(backend: LockServer, proxy: Callable[[LockServer], Any]) -> Any:
+    return proxy(backend)
+
+
+@pytest.fixture
+def remote(wire: Any, connect: Connect) -> fencedlock.Client:
+    """A client behind the proxy, whose requests time out soon.
+
+    Its connections and its listener are already open.
+    """
+    remote = connect(wire.url, ttl=TTL_SECONDS, socket_timeout=REQUEST_SECONDS)
+    with remote.RLock("warm up"):
+        remote._state.listen(5)
+    return remote

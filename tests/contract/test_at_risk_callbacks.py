@@ -1,4 +1,4 @@
-"""What a holder hears while its lock is at risk: on_at_risk, on_safe and on_lost, in this order."""
+"""The on_at_risk, on_safe and on_lost callbacks: when they are called, and in which order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TTL_SECONDS = 3.0
 
 
 class Watch:
-    """Callbacks that write down what they are told."""
+    """Callbacks that record their calls."""
 
     def __init__(self) -> None:
         self.told: list[str] = []
@@ -52,7 +52,7 @@ class Watch:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
-def test_a_holder_hears_that_renewals_fail_and_that_they_are_answered_again(
+def test_an_outage_calls_on_at_risk_and_recovery_calls_on_safe(
     cls: str, new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
@@ -62,7 +62,7 @@ def test_a_holder_hears_that_renewals_fail_and_that_they_are_answered_again(
         for _ in range(2):
             told = len(watch.told)
             server.freeze()
-            eventually(lambda: len(watch.told) > told)  # noqa: B023 - called in this turn
+            eventually(lambda: len(watch.told) > told)  # noqa: B023 - called in this iteration
             assert watch.told[-1] == f"at risk {name}"
             assert 0 < watch.remaining[-1] < TTL_SECONDS
             lock.ensure_held()
@@ -75,7 +75,7 @@ def test_a_holder_hears_that_renewals_fail_and_that_they_are_answered_again(
 
 
 @pytest.mark.slow
-def test_a_holder_whose_lease_ends_hears_of_the_risk_first_and_of_no_safety(
+def test_expiry_calls_on_at_risk_then_on_lost_but_not_on_safe(
     new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
@@ -92,7 +92,7 @@ def test_a_holder_whose_lease_ends_hears_of_the_risk_first_and_of_no_safety(
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("ends", ["release", "close", "collect"])
-def test_a_lock_that_is_released_at_risk_is_safe(
+def test_releasing_an_at_risk_lock_calls_on_safe(
     ends: str, new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
@@ -114,7 +114,7 @@ def test_a_lock_that_is_released_at_risk_is_safe(
 
 
 @pytest.mark.slow
-def test_no_interrupt_of_a_renewal_leaves_its_holder_without_word(
+def test_on_safe_is_called_wherever_renew_is_interrupted(
     server: RedisServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A signal handler raises at each place at which Python may run it."""
@@ -138,7 +138,7 @@ def test_no_interrupt_of_a_renewal_leaves_its_holder_without_word(
     assert number > 20
 
 
-def test_a_nested_acquire_that_is_not_answered_tells_of_the_risk(
+def test_a_nested_acquire_without_a_response_calls_on_at_risk(
     new_server: Callable[[], Any], connect: Connect, name: str
 ) -> None:
     server, watch = new_server(), Watch()
@@ -153,7 +153,7 @@ def test_a_nested_acquire_that_is_not_answered_tells_of_the_risk(
         eventually(lambda: watch.told == [f"at risk {name}", f"safe {name}"])
 
 
-def test_a_lock_that_another_one_takes_by_force_is_lost_and_was_not_at_risk(
+def test_taking_a_lock_by_force_calls_on_lost_but_not_on_at_risk(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
     watch = Watch()
@@ -166,7 +166,7 @@ def test_a_lock_that_another_one_takes_by_force_is_lost_and_was_not_at_risk(
 
 
 @pytest.mark.slow
-def test_a_failing_callback_does_not_keep_the_next_ones_from_being_called(
+def test_on_safe_is_still_called_after_on_at_risk_raises(
     new_server: Callable[[], Any], connect: Connect, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     server, watch = new_server(), Watch()
@@ -182,7 +182,7 @@ def test_a_failing_callback_does_not_keep_the_next_ones_from_being_called(
         eventually(lambda: watch.told == [f"safe {name}"])
 
 
-def test_the_callbacks_of_a_client_receive_the_object_that_acquired(connect: Connect) -> None:
+def test_client_callbacks_receive_the_acquired_lock_object(connect: Connect) -> None:
     told: Queue[object] = Queue()
     client = connect("memory://", on_at_risk=lambda lock, _: told.put(lock), on_safe=told.put)
     rw = client.RWLock("rw")
@@ -202,20 +202,18 @@ def fail_one_renewal(lock: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", ["on_lost", "on_at_risk", "on_safe"])
-def test_a_client_refuses_what_can_t_be_called(kind: str, connect: Connect) -> None:
+def test_connect_rejects_a_non_callable_callback(kind: str, connect: Connect) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=f"{kind} must be a function"):
         connect("memory://", **{kind: 1})
 
 
 @pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
-def test_a_lock_refuses_what_can_t_be_called(cls: str, connect: Connect) -> None:
+def test_a_lock_rejects_a_non_callable_on_lost(cls: str, connect: Connect) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="on_lost must be a function"):
         getattr(connect("memory://"), cls)("x", on_lost="print")
 
 
-def test_callbacks_travel_with_a_pickled_lock(
-    backend: LockServer, connect: Connect, name: str
-) -> None:
+def test_pickling_preserves_callbacks(backend: LockServer, connect: Connect, name: str) -> None:
     client = connect(backend.url, on_safe=repr)
     again = pickle.loads(pickle.dumps(client.RLock(name, on_lost=max)))
     assert handle_of(again).on_lost is max

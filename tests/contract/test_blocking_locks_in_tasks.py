@@ -1,4 +1,4 @@
-"""The blocking locks in an event loop: each task is an owner, and none waits for its own thread."""
+"""Blocking locks in asyncio tasks: each task is an owner, and deadlocks raise an error."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.waiting import eventually
 
 
 async def in_task(action: Callable[[], Any]) -> Any:
-    """What came of this in a task of its own."""
+    """Call the action in a new task, and return its result."""
 
     async def run() -> Any:
         return action()
@@ -25,7 +25,7 @@ async def in_task(action: Callable[[], Any]) -> Any:
     return await asyncio.create_task(run(), name="the other task")
 
 
-def test_tasks_that_hold_it_across_an_await_exclude_each_other(
+def test_an_rlock_held_across_an_await_excludes_other_tasks(
     client: fencedlock.Client, name: str
 ) -> None:
     lock, inside, most = client.RLock(name), 0, 0
@@ -53,7 +53,7 @@ def run(main: Coroutine[Any, Any, None]) -> None:
     asyncio.run(main)
 
 
-def test_another_task_may_try_but_neither_wait_nor_release(
+def test_another_task_cannot_acquire_wait_for_or_release_a_held_lock(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     lock = client.FairLock(name)
@@ -73,7 +73,7 @@ def test_another_task_may_try_but_neither_wait_nor_release(
     assert other.ask("acquire", name) is True
 
 
-def test_a_thread_and_a_task_of_it_are_two_owners(client: fencedlock.Client, name: str) -> None:
+def test_a_thread_and_its_task_are_different_owners(client: fencedlock.Client, name: str) -> None:
     lock = client.RLock(name)
 
     async def main() -> None:
@@ -83,7 +83,7 @@ def test_a_thread_and_a_task_of_it_are_two_owners(client: fencedlock.Client, nam
         with pytest.raises(fencedlock.NotOwnedError, match="only that thread may release it"):
             lock.release()
         assert not lock.owned()
-        # But the thread's hold is around all that its loop does.
+        # The thread's hold still protects everything that runs in its event loop.
         assert lock.token == token
         lock.ensure_held()
         fencedlock.assert_held(name)
@@ -93,7 +93,7 @@ def test_a_thread_and_a_task_of_it_are_two_owners(client: fencedlock.Client, nam
         run(main())
 
 
-def test_other_threads_wait_for_a_task_and_it_for_them(
+def test_another_thread_waits_for_a_lock_held_by_a_task(
     client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -112,10 +112,10 @@ def test_other_threads_wait_for_a_task_and_it_for_them(
 
 
 @pytest.mark.parametrize("cls", ["RLock", "Lock"])
-def test_a_blocking_wait_for_a_lock_that_a_task_of_this_loop_has_taken_is_an_error(
+def test_blocking_on_a_task_of_the_same_loop_raises_would_deadlock(
     cls: str, client: fencedlock.Client, name: str
 ) -> None:
-    """A ``Lock`` belongs to its handle, but the task that would release it can't run."""
+    """Any caller may release a ``Lock``, but the wait would block the task that holds it."""
 
     async def main() -> None:
         held, may_end = asyncio.Event(), asyncio.Event()
@@ -135,7 +135,7 @@ def test_a_blocking_wait_for_a_lock_that_a_task_of_this_loop_has_taken_is_an_err
     run(main())
 
 
-def test_a_task_that_ends_while_holding_has_lost_the_lock(
+def test_a_task_that_ends_without_releasing_loses_the_lock(
     client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
 ) -> None:
     reasons: list[str] = []

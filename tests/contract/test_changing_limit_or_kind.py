@@ -1,4 +1,4 @@
-"""The limit and the kind of a name are those of the code that uses it now."""
+"""Changing the limit of a Semaphore, and reusing a name for another kind of lock."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_two_limits_are_logged_once_and_the_larger_bounds_the_total(
     assert caplog.text.count("2 here and 6 elsewhere") == 1
 
 
-def test_a_smaller_limit_neither_blocks_a_larger_one_nor_starves(
+def test_a_waiter_with_a_smaller_limit_neither_blocks_nor_starves(
     actor: NewActor, name: str
 ) -> None:
     old, new = actor(), actor()
@@ -61,7 +61,9 @@ def test_a_smaller_limit_neither_blocks_a_larger_one_nor_starves(
     assert waiting.result(60)
 
 
-def test_a_paused_object_blocks_nobody_and_resumes(actor: NewActor, name: str) -> None:
+def test_a_waiter_with_limit_zero_blocks_nobody_and_resumes_on_release(
+    actor: NewActor, name: str
+) -> None:
     waiter, other = actor(), actor()
     semaphore = waiter.make("Semaphore", name, 0)
     waiting = waiter.begin(semaphore.acquire)
@@ -85,7 +87,7 @@ def test_a_waiter_keeps_its_place_when_its_limit_changes(actor: NewActor, name: 
     assert not behind.done()
 
 
-def test_a_release_without_a_permit_changes_only_its_object(
+def test_a_surplus_release_raises_the_limit_of_that_object_only(
     actor: NewActor, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     service = actor()
@@ -97,7 +99,7 @@ def test_a_release_without_a_permit_changes_only_its_object(
     assert sum(service.do(stray.acquire, False) for _ in range(6)) == 3
 
 
-def test_a_copy_cannot_release_for_the_original(client: Client, name: str) -> None:
+def test_a_pickled_semaphore_cannot_release_the_originals_permit(client: Client, name: str) -> None:
     semaphore = client.Semaphore(name, 2)
     copy = pickle.loads(pickle.dumps(semaphore))
     with semaphore, pytest.raises(fencedlock.NotOwnedError, match="unpickled"):
@@ -106,7 +108,7 @@ def test_a_copy_cannot_release_for_the_original(client: Client, name: str) -> No
         assert copy.limit == 2
 
 
-def test_a_copy_has_the_raised_limit(client: Client, name: str) -> None:
+def test_pickling_preserves_a_raised_limit(client: Client, name: str) -> None:
     semaphore = client.Semaphore(name, 5)
     semaphore.release(2)
     assert pickle.loads(pickle.dumps(semaphore)).limit == 7
@@ -132,7 +134,9 @@ def test_kinds_conflict_only_while_the_name_is_in_use(actor: NewActor, name: str
 
 
 @pytest.mark.slow
-def test_a_smaller_limit_does_not_block_while_long_holds_last(actor: NewActor, name: str) -> None:
+def test_a_waiter_with_a_smaller_limit_is_overtaken_during_a_long_hold(
+    actor: NewActor, name: str
+) -> None:
     old, new = actor(), actor()
     first = new.take("permit", name, limit=3)
     waiting = old.queue(name, old.make("Semaphore", name, 1).acquire)
@@ -142,7 +146,7 @@ def test_a_smaller_limit_does_not_block_while_long_holds_last(actor: NewActor, n
     assert not waiting.done()
 
 
-def test_a_waiter_outlasts_a_limit_that_rises_in_steps(actor: NewActor, name: str) -> None:
+def test_a_waiter_acquires_after_the_limit_rises_in_steps(actor: NewActor, name: str) -> None:
     waiter, other = actor(), actor()
     semaphore, claims = waiter.make("Semaphore", name, 0), waiter.client._state.claims
     permits = semaphore.permit(2)

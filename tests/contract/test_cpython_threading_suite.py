@@ -1,4 +1,4 @@
-"""CPython's own tests of RLock and Condition, unmodified, judge our locks."""
+"""CPython's unmodified tests of Lock, RLock, Semaphore and Condition, run on our locks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A process that has ended on this host keeps no lock. The leases here outlast the tests."""
+"""Takeover: the lock of a process that dies on this host is freed before its lease expires.
+
+The leases here are longer than the tests.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=600)
 
 
-def test_a_try_takes_over(
+def test_a_non_blocking_acquire_takes_over_from_a_killed_holder(
     client: fencedlock.Client, contender: NewContender, other: Contender, name: str
 ) -> None:
     doomed = contender("process", client)
@@ -49,7 +52,7 @@ def test_a_try_takes_over(
     assert other.ask("token", name) > token
 
 
-def test_a_waiter_takes_over_from_one_that_waited_before_it(
+def test_a_waiter_takes_over_from_a_holder_killed_after_a_hand_off(
     client: fencedlock.Client, contender: NewContender, other: Contender, name: str
 ) -> None:
     doomed = contender("process", client)
@@ -63,7 +66,7 @@ def test_a_waiter_takes_over_from_one_that_waited_before_it(
 
 
 @pytest.mark.needs(Feature.DETACH)
-def test_a_hold_that_is_detached_at_the_last_moment_stays(
+def test_a_lock_detached_just_before_a_crash_is_not_taken_over(
     client: fencedlock.Client, contender: NewContender, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     doomed = contender("process", client)
@@ -80,7 +83,7 @@ def test_a_hold_that_is_detached_at_the_last_moment_stays(
 
 
 @pytest.mark.needs(Feature.LOCK_DELAY)
-def test_a_holder_with_a_lock_delay_keeps_its_lease(
+def test_lock_delay_prevents_a_takeover(
     backend: LockServer,
     client: fencedlock.Client,
     connect: Connect,
@@ -103,7 +106,7 @@ os._exit(not lock.acquire())
 @pytest.mark.slow
 @pytest.mark.parametrize("proc", [[], ["--mount-proc"]])
 @pytest.mark.not_in_memory
-def test_a_process_of_another_namespace_keeps_its_lease(
+def test_a_holder_in_another_pid_namespace_is_not_taken_over(
     proc: list[str], backend: LockServer, client: fencedlock.Client, name: str
 ) -> None:
     unshare = ["env", "unshare", "--map-root-user", "--pid", "--fork", *proc]
@@ -114,7 +117,7 @@ def test_a_process_of_another_namespace_keeps_its_lease(
     assert client.force_release(name)
 
 
-def test_a_zombie_and_an_earlier_process_with_the_same_id_have_ended() -> None:
+def test_has_ended_detects_zombies_and_reused_pids() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         start = liveness.process_status(process.pid).start_ticks
         neighbour = liveness.Neighbour(liveness._pid_scope(), process.pid, start)
@@ -129,7 +132,7 @@ KILLS = int(os.environ.get("FENCEDLOCK_KILLS", "10"))
 
 
 def take_turns(url: str, name: str, log: Path) -> None:
-    """Write each turn down. A file lock ends with its process, and raises for a second holder."""
+    """Log each hold. flock() raises if two holders overlap, and ends when its process dies."""
     logging.disable()
     client = fencedlock.connect(url, ttl=600)
     lock = client.FairLock(name) if os.getpid() % 2 else client.RLock(name)
@@ -137,15 +140,17 @@ def take_turns(url: str, name: str, log: Path) -> None:
         with lock as token, log.open("a") as lines:
             fcntl.flock(lines, fcntl.LOCK_EX | fcntl.LOCK_NB)
             line = f"{int(token)} {os.getpid()} {time.monotonic_ns()}"
-            print(line.ljust(63), file=lines, flush=True)  # across pages, half of it could be read
+            print(line.ljust(63), file=lines, flush=True)  # padded: a read can tear between pages
             time.sleep(0.02)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300 + KILLS)
 @pytest.mark.not_in_memory
-def test_kills_among_busy_workers(backend: LockServer, name: str, tmp_path: Path) -> None:
-    """With ``-rP`` it tells how long the takeovers took."""
+def test_killing_holders_preserves_exclusion_and_token_order(
+    backend: LockServer, name: str, tmp_path: Path
+) -> None:
+    """Run with ``-rP`` to see how long the takeovers took."""
     log, context = tmp_path / "log", multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
     workers: dict[int | None, multiprocessing.process.BaseProcess] = {}

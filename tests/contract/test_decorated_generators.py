@@ -1,4 +1,4 @@
-"""A decorated generator holds its lock or permit until it ends, whoever advances it."""
+"""Generators decorated with ``exclusive`` or ``limited`` hold the lock until they finish."""
 
 from __future__ import annotations
 
@@ -263,7 +263,7 @@ def test_a_generator_reenters_its_own_lock_and_those_of_its_consumer(
 
 
 @on_one_server
-def test_a_generator_runs_under_the_hold_of_its_consumer_but_not_beyond(
+def test_a_generator_cannot_outlive_a_hold_shared_with_its_consumer(
     alone: Decorator, client: Client, name: str
 ) -> None:
     @alone()
@@ -375,7 +375,9 @@ def test_another_greenlet_does_not_share_the_hold_during_a_step(alone: Decorator
 
 
 @on_one_server
-def test_an_item_that_was_made_after_a_loss_is_not_delivered(alone: Decorator, name: str) -> None:
+def test_an_item_yielded_after_the_lock_is_lost_is_not_delivered(
+    alone: Decorator, name: str
+) -> None:
     @alone()
     def numbers() -> Steps:
         lose(name)

@@ -1,4 +1,4 @@
-"""detach() ends a hold for its owner, and attach() goes on with it somewhere else."""
+"""detach() and attach(): transferring a held lock to another thread, task or process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CLASSES = pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 
 
 @CLASSES
-def test_the_other_goes_on_with_the_same_token(
+def test_attach_continues_the_hold_with_the_same_token(
     cls: str, client: fencedlock.Client, other: Contender, backend: LockServer, name: str
 ) -> None:
     lock = getattr(client, cls)(name)
@@ -66,7 +66,7 @@ def test_the_other_goes_on_with_the_same_token(
 
 
 @CLASSES
-def test_a_hold_that_another_has_detached_is_attached_here(
+def test_attaching_takes_over_a_lock_detached_by_another_owner(
     cls: str, client: fencedlock.Client, other: Contender, backend: LockServer, name: str
 ) -> None:
     other.ask("make", name, cls)
@@ -82,7 +82,7 @@ def test_a_hold_that_another_has_detached_is_attached_here(
 
 
 @pytest.mark.parametrize("worker", ["thread", "task"])
-def test_a_job_that_is_delivered_again_acquires_the_lock(
+def test_or_acquire_within_acquires_if_the_secret_was_already_used(
     worker: str, client: fencedlock.Client, name: str
 ) -> None:
     async def in_task(seconds: float) -> fencedlock.FencingToken:
@@ -108,7 +108,7 @@ def test_a_job_that_is_delivered_again_acquires_the_lock(
 
 
 @CLASSES
-def test_a_secret_serves_once_and_only_for_its_lock(
+def test_a_secret_is_valid_once_and_only_for_its_lock(
     cls: str, client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     lock, second = getattr(client, cls)(name), getattr(client, cls)(f"{name}/2")
@@ -134,13 +134,13 @@ def test_a_secret_serves_once_and_only_for_its_lock(
 
 
 @CLASSES
-def test_it_can_be_passed_on_again_and_back(
+def test_a_lock_can_be_detached_and_attached_repeatedly(
     cls: str, client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     lock = getattr(client, cls)(name)
     lock.acquire()
     token = lock.token
-    lock.renew(20)  # an operation
+    lock.renew(20)  # advances the hold's operation number
     for _ in range(3):
         other.ask("attach", name, lock.detach())
         other.ask("renew", name)
@@ -171,7 +171,7 @@ def test_an_attached_rlock_can_be_nested(
 
 @pytest.mark.slow
 @CLASSES
-def test_if_nobody_attaches_it_the_lease_runs_out(
+def test_a_detached_lock_expires_if_never_attached(
     cls: str, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     client = connect(backend.url, ttl=1)
@@ -188,10 +188,10 @@ def test_if_nobody_attaches_it_the_lease_runs_out(
     after.release()
 
 
-def test_waiters_learn_that_it_lasts_for_less_than_they_know(
+def test_waiters_notice_when_detach_or_attach_shortens_the_lease(
     connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
-    """One is told the time of the detached hold, and later one that of the attached hold."""
+    """The lease is shortened by detach() in the first round, and by attach() in the second."""
     client, got = connect(backend.url, ttl=60), []
     waiting = connect(backend.url, ttl=60)
 
@@ -215,12 +215,12 @@ def test_waiters_learn_that_it_lasts_for_less_than_they_know(
         thread.join(100)
         assert got.pop() - begun < 20
         if attaches:
-            # Otherwise its handle is collected before that is noticed.
+            # Otherwise the lock is garbage-collected before its loss is detected.
             eventually(partial(getattr, mine, "lost"))
 
 
 @CLASSES
-def test_a_with_statement_whose_body_detaches_it_does_not_release_it(
+def test_a_with_block_does_not_release_a_detached_lock(
     cls: str, client: fencedlock.Client, name: str
 ) -> None:
     lock = getattr(client, cls)(name)
@@ -248,7 +248,7 @@ def test_a_with_statement_whose_body_detaches_it_does_not_release_it(
     assert not client.inspect(name).locked
 
 
-def test_statements_around_and_inside_of_an_attached_hold(
+def test_with_blocks_nest_around_and_inside_an_attached_hold(
     client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -260,7 +260,7 @@ def test_statements_around_and_inside_of_an_attached_hold(
         assert not lock.owned()
     with lock:
         lock.attach(lock.detach())
-    assert lock.depth == 1  # the hold of the statement was detached, so it has released nothing
+    assert lock.depth == 1  # the with block released nothing, because its hold was detached
     with lock:
         assert lock.depth == 2
     lock.release()
@@ -268,7 +268,7 @@ def test_statements_around_and_inside_of_an_attached_hold(
 
 
 @CLASSES
-def test_a_statement_leaves_the_hold_alone_that_another_thread_has_attached_by_its_handle(
+def test_a_with_block_does_not_release_a_lock_another_thread_attached(
     cls: str, client: fencedlock.Client, name: str
 ) -> None:
     lock = getattr(client, cls)(name)
@@ -293,7 +293,7 @@ def test_a_statement_leaves_the_hold_alone_that_another_thread_has_attached_by_i
 
 
 def at_once(*actions: Callable[[], Any]) -> list[Any]:
-    """Do all this in threads at the same time. Return the results and errors."""
+    """Run the actions concurrently in threads. Return their results and errors."""
     barrier, results = threading.Barrier(len(actions)), []
 
     def act(action: Callable[[], Any]) -> None:
@@ -311,7 +311,7 @@ def at_once(*actions: Callable[[], Any]) -> list[Any]:
     return results
 
 
-def test_of_two_threads_only_one_attaches_it_and_only_one_detaches_it(
+def test_only_one_concurrent_attach_or_detach_succeeds(
     client: fencedlock.Client, name: str
 ) -> None:
     lost: list[str] = []
@@ -330,7 +330,9 @@ def test_of_two_threads_only_one_attaches_it_and_only_one_detaches_it(
     assert not lost
 
 
-def test_what_can_not_be_detached(client: fencedlock.Client, name: str) -> None:
+def test_detach_rejects_unheld_nested_or_lost_locks_and_invalid_ttls(
+    client: fencedlock.Client, name: str
+) -> None:
     lock = client.RLock(name)
     for each in (lock, client.Lock(name)):
         with pytest.raises(NotOwnedError):
@@ -351,7 +353,7 @@ def test_what_can_not_be_detached(client: fencedlock.Client, name: str) -> None:
         assert not lock.owned()
 
 
-def test_a_statement_tells_of_a_loss_that_was_known_before_it_detached(
+def test_detaching_a_lost_lock_in_a_with_block_raises_once(
     client: fencedlock.Client, name: str
 ) -> None:
     lock, of_task = client.RLock(name), fencedlock.asyncio.RLock(name, client=client)
@@ -372,7 +374,7 @@ def test_a_statement_tells_of_a_loss_that_was_known_before_it_detached(
         lock.detach()
 
 
-def test_the_secret_is_not_shown(
+def test_the_secret_is_not_in_reprs_errors_or_logs(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
@@ -430,7 +432,7 @@ def test_a_detached_lock_outlives_its_client(
         lock.attach(secret)
 
 
-def test_a_detached_lock_can_be_taken_by_force(
+def test_force_release_frees_a_detached_lock(
     client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -461,7 +463,7 @@ def test_an_attached_hold_is_renewed_and_lost_like_any_other(
         mine.release()
 
 
-def test_an_attached_lock_whose_handle_is_gone_is_released(
+def test_an_attached_lock_is_released_when_garbage_collected(
     client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -491,7 +493,7 @@ class TestPackets:
 
     @staticmethod
     def lose(wire: Any, times: int) -> None:
-        """Lose the replies to so many operations."""
+        """Drop the responses to the next ``times`` operations."""
         left = iter(range(times))
 
         def rule(request: Any) -> str | None:
@@ -501,7 +503,7 @@ class TestPackets:
 
         wire.rule = rule
 
-    def test_a_reply_to_detach_is_lost(
+    def test_detach_succeeds_after_a_lost_response(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:
         lock = remote.RLock(name)
@@ -512,7 +514,7 @@ class TestPackets:
         with client.Lock(name).attaching(secret) as same:
             assert same == token
 
-    def test_detach_has_no_answer(
+    def test_detach_frees_the_lock_if_every_response_is_lost(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:
         """Nobody knows the secret, so the lock is released as soon as possible."""
@@ -529,7 +531,7 @@ class TestPackets:
             assert time.monotonic() - begun < 20  # and not when its lease ends
         assert not lost
 
-    def test_a_reply_to_attach_is_lost(
+    def test_attach_succeeds_after_a_lost_response(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:
         lock = client.RLock(name)
@@ -543,7 +545,7 @@ class TestPackets:
         assert not client.inspect(name).locked
 
     @pytest.mark.slow
-    def test_a_renewal_comes_after_it_was_detached(
+    def test_a_late_renewal_does_not_affect_the_attached_hold(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:
         lost: list[str] = []
@@ -575,7 +577,7 @@ class TestPackets:
     def attach_in_vain(
         wire: Any, fate: str, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> tuple[fencedlock.FencingToken, str]:
-        """Inflict this fate on each attempt to attach a hold. Return its token and its secret."""
+        """Make attach() fail by applying ``fate`` to each request. Return the token and secret."""
         lock = client.RLock(name)
         lock.acquire()
         lock.attach(lock.detach())  # the server has loaded the script
@@ -585,14 +587,14 @@ class TestPackets:
             attached(remote, secret, name)
         return token, secret
 
-    def test_nobody_asks_again_for_a_hold_that_was_perhaps_attached(
+    def test_the_lease_expires_after_an_attach_with_unknown_outcome(
         self,
         wire: Any,
         connect: Callable[..., Any],
         client: fencedlock.Client,
         name: str,
     ) -> None:
-        """It ends with its lease, although its client lives and keeps another lock."""
+        """The hold is not renewed, although its client stays open and renews another lock."""
         remote = connect(wire.url, **self.HASTY)
         with remote.RLock(f"{name}/other") as other:
             self.attach_in_vain(wire, LOSE_REPLY, remote, client, name)
@@ -602,14 +604,14 @@ class TestPackets:
                 assert time.monotonic() - begun < 30
             assert client.inspect(f"{name}/other").token == int(other)
 
-    def test_a_late_packet_attaches_nothing(
+    def test_a_late_attach_request_has_no_effect(
         self,
         wire: Any,
         connect: Callable[..., Any],
         client: fencedlock.Client,
         name: str,
     ) -> None:
-        """It comes after the time that the client had for it."""
+        """The request reaches the server after its timeout."""
         remote = connect(wire.url, **self.HASTY)
         with remote.RLock(f"{name}/other") as other:
             token, secret = self.attach_in_vain(wire, HOLD, remote, client, name)
@@ -617,7 +619,7 @@ class TestPackets:
             clock = client.FairLock(f"{name}/clock")
             clock.acquire()
             clock.detach(ttl=2)
-            assert clock.acquire(timeout=60)  # by now, the packet's time is up
+            assert clock.acquire(timeout=60)  # by now, the held request has timed out
             clock.release()
             wire.deliver()
             assert client.inspect(name).detached
@@ -625,7 +627,7 @@ class TestPackets:
                 assert same == token
             assert client.inspect(f"{name}/other").token == int(other)
 
-    def test_a_late_request_of_the_hold_that_was_detached_takes_nothing(
+    def test_a_late_acquire_request_of_a_detached_hold_has_no_effect(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:
         lock = remote.FairLock(name)
@@ -650,7 +652,7 @@ def is_about(wire: Any, request: Any, name: str) -> bool:
     )
 
 
-def test_the_server_is_away_for_a_moment(
+def test_attach_succeeds_after_a_short_outage(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()
@@ -671,7 +673,7 @@ def test_the_server_is_away_for_a_moment(
 
 
 @pytest.mark.slow
-def test_the_server_stays_away(
+def test_attach_raises_in_a_long_outage_and_can_be_retried(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()
@@ -689,7 +691,7 @@ def test_the_server_stays_away(
     assert not client.inspect(name).locked
 
 
-def test_a_client_that_is_closed_while_it_attaches_leaves_it_detached(
+def test_closing_the_client_during_attach_leaves_the_lock_detached(
     client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     lock, other = client.RLock(name), connect(backend.url, ttl=30)

@@ -45,7 +45,9 @@ def made(shape: str, body: Callable[..., Any], name: str, **options: Any) -> Cal
     return run
 
 
-def test_methods_and_objects_hold_the_lock(client: fencedlock.Client, name: str) -> None:
+def test_static_methods_class_methods_and_callables_can_be_decorated(
+    client: fencedlock.Client, name: str
+) -> None:
     inside = 0
 
     class Jobs:
@@ -106,7 +108,7 @@ def test_a_body_that_would_run_without_the_lock_is_refused(
     assert not client.inspect(name).locked
 
 
-def test_a_function_may_return_what_runs_later(client: fencedlock.Client, name: str) -> None:
+def test_returning_a_generator_expression_warns(client: fencedlock.Client, name: str) -> None:
     @exclusive(name, client=client)
     def squares() -> Any:
         return (number**2 for number in range(3))
@@ -115,7 +117,7 @@ def test_a_function_may_return_what_runs_later(client: fencedlock.Client, name: 
         assert list(squares()) == [0, 1, 4]
 
 
-def test_a_call_holds_the_lock_that_its_arguments_name(
+def test_the_lock_name_is_formatted_with_the_call_arguments(
     shape: str, client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     def body(number: int) -> Any:
@@ -159,7 +161,7 @@ def test_a_busy_call_is_skipped_raises_or_waits(
     assert calls == [4, 5, 5, 5]
 
 
-def test_a_time_out_of_the_body_is_no_busy_lock(
+def test_busy_skip_does_not_swallow_a_timeout_from_the_body(
     shape: str, client: fencedlock.Client, name: str
 ) -> None:
     def body(_: int) -> None:
@@ -173,7 +175,7 @@ def test_a_time_out_of_the_body_is_no_busy_lock(
 @pytest.mark.slow
 @pytest.mark.needs(Feature.KEEP)
 @pytest.mark.parametrize("fails", [False, True])
-def test_the_lock_stays_closed_for_at_least_so_long(
+def test_at_least_keeps_the_lock_after_the_call_ends(
     fails: bool, shape: str, client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     def body(_: int) -> None:
@@ -193,7 +195,7 @@ def test_the_lock_stays_closed_for_at_least_so_long(
 
 
 @pytest.mark.needs(Feature.KEEP)
-def test_a_long_body_needs_no_more_time(
+def test_a_call_longer_than_at_least_releases_immediately(
     shape: str, client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     made(shape, lambda _: time.sleep(0.02), name, at_least=0.01, client=client)()
@@ -216,7 +218,7 @@ def test_a_function_may_call_itself(client: fencedlock.Client, name: str) -> Non
     assert inspect.iscoroutinefunction(task_factorial)
 
 
-def test_the_default_client_is_that_of_the_call(
+def test_the_default_client_is_resolved_at_call_time(
     shape: str, client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call = made(shape, lambda _: client.inspect(name).locked, name)
@@ -235,12 +237,14 @@ def test_the_default_client_is_that_of_the_call(
         ({"at_least": -1}, "at_least"),
     ],
 )
-def test_wrong_arguments_are_refused_at_once(arguments: dict[str, Any], words: str) -> None:
+def test_invalid_arguments_are_rejected_at_decoration(
+    arguments: dict[str, Any], words: str
+) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=words):
         exclusive("x", **arguments)
 
 
-def test_functions_that_would_run_without_the_lock_are_refused() -> None:
+def test_requires_on_a_generator_and_unknown_name_fields_are_rejected() -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="is a generator"):
 
         @fencedlock.requires("x")

@@ -92,7 +92,7 @@ def test_a_killed_holder_delays_by_its_remaining_lease(
     assert next_one.ask("abandoned", name) is True
 
 
-def test_a_holder_with_a_shorter_lease_than_its_waiter_delays_by_its_own(
+def test_a_killed_holder_delays_by_its_own_ttl_not_the_waiters_ttl(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     first, doomed, next_one = (
@@ -125,10 +125,10 @@ def test_a_frozen_waiter_delays_by_no_more_than_its_own_deadline(
     assert time.monotonic() - deadline < backend.expiry_seconds + PROMPT_SECONDS
     next_one.tell("release", name)
     frozen.thaw()
-    assert frozen.answer() is True  # its grant had lapsed, so it asked again
+    assert frozen.answer() is True  # its grant had expired, so it retried
 
 
-def test_a_waiter_with_a_short_lease_costs_a_long_one_neither_place_nor_time(
+def test_an_expired_waiter_does_not_affect_waiters_with_a_longer_ttl(
     client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     patient, brief, last = (
@@ -158,7 +158,7 @@ def test_a_waiter_with_a_short_lease_costs_a_long_one_neither_place_nor_time(
 
 
 @pytest.mark.parametrize("cls", ["RLock", "FairLock"])
-def test_waiters_learn_of_a_lock_that_vanished_with_its_data(
+def test_a_waiter_acquires_after_the_server_loses_its_data(
     cls: str, backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     """If the queue is wiped, its waiters join it again."""

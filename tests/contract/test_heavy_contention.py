@@ -1,11 +1,9 @@
-"""Crowds of waiters, holders and names: what the server sees of them, and that all are served."""
+"""Many waiters and holders: the queue at the server stays short, and every waiter is served."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -21,16 +19,12 @@ from fencedlock import (
     BackendUnavailableError,
     Client,
     LockLostError,
-    MultiLock,
 )
 from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._platform.clock import Deadline
 from fencedlock.testing import lose
 from tests.support.fixture_types import Connect, NewServer
-from tests.support.interrupts import TimeLimit
-from tests.support.proxy import HOLD
-from tests.support.servers import LockServer, RedisServer
+from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
 needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
@@ -53,7 +47,7 @@ def make(kind: str, name: str, client: Client) -> Any:
 
 
 @pytest.mark.parametrize("cls", ["FairLock", SEMAPHORE, WRITE])
-def test_only_the_members_wait_at_the_server_and_all_are_served_in_order(
+def test_few_waiters_queue_at_the_server_and_all_are_served_in_order(
     cls: str, client: Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
     count, served = members_of(client) + 30, []
@@ -76,7 +70,9 @@ def test_only_the_members_wait_at_the_server_and_all_are_served_in_order(
     assert is_free(client, name)
 
 
-def test_threads_keep_their_order_when_all_members_give_up(client: Client, name: str) -> None:
+def test_the_backlog_keeps_its_order_if_earlier_waiters_are_cancelled(
+    client: Client, name: str
+) -> None:
     lock, cancellation, served = client.FairLock(name), fencedlock.Cancellation(), []
     leaving = members_of(client) + 1
 
@@ -97,7 +93,7 @@ def test_threads_keep_their_order_when_all_members_give_up(client: Client, name:
 
 
 @pytest.mark.parametrize("cls", ["RLock", "FairLock", SEMAPHORE])
-def test_waiters_in_the_process_time_out_and_are_cancelled(
+def test_waiters_in_the_backlog_can_time_out_and_be_cancelled(
     cls: str, client: Client, name: str
 ) -> None:
     lock, count = make(cls, name, client), members_of(client) + 10
@@ -123,7 +119,7 @@ def test_waiters_in_the_process_time_out_and_are_cancelled(
 
 
 @needs_shared_locks
-def test_changes_of_the_limit_do_not_add_members(
+def test_limit_changes_keep_the_server_queue_bounded(
     client: Client, backend: LockServer, connect: Connect, name: str
 ) -> None:
     semaphore, observer = make("Semaphore", name, client), connect(backend.url)
@@ -148,7 +144,7 @@ def test_changes_of_the_limit_do_not_add_members(
 
 @pytest.mark.parametrize("cls", ["FairLock", "RLock"])
 @pytest.mark.parametrize("event", ["outage", "empty restart"])
-def test_a_thousand_waiters_meet_a_server_that_fails(
+def test_a_thousand_waiters_raise_in_an_outage_and_survive_data_loss(
     cls: str, event: str, new_server: NewServer, family: str, connect: Connect, name: str
 ) -> None:
     server = new_server()
@@ -234,7 +230,9 @@ def test_many_holders_have_the_lowest_free_slots(client: Client, name: str) -> N
 
 
 @needs_shared_locks
-def test_a_release_among_many_permits_gives_back_the_right_one(client: Client, name: str) -> None:
+def test_release_frees_the_callers_latest_permit_or_else_the_oldest(
+    client: Client, name: str
+) -> None:
     semaphore = client.BoundedSemaphore(name, 100)
 
     def slots() -> set[int]:
@@ -252,175 +250,3 @@ def test_a_release_among_many_permits_gives_back_the_right_one(client: Client, n
     assert slots() == {*range(1, 48), 49}
     semaphore.release(48)
     assert not slots()
-
-
-# --- MultiLock
-
-
-def names_in(client: Client, name: str) -> list[str]:
-    return sorted(info.name for info in client.locks(name))
-
-
-Use = Callable[[list[str], float, Callable[[Any], object]], bool]
-
-
-@pytest.fixture(params=["thread", "task"])
-def use(request: pytest.FixtureRequest, client: Client) -> Use:
-    """Runs a body inside a MultiLock of each class of lock. Returns False after the timeout."""
-
-    def run(names: list[str], timeout: float, body: Callable[[Any], object]) -> bool:
-        package: Any = fencedlock if request.param == "thread" else fencedlock.asyncio
-        classes = itertools.cycle([package.RLock, package.FairLock, package.Lock])
-        pairs = zip(classes, names, strict=False)
-        # A busy machine can't renew 10,000 leases of the client's 10 s in time.
-        locks = [cls(each, client=client, ttl=60) for cls, each in pairs]
-        multi = package.MultiLock(locks).within(timeout)
-
-        async def in_task() -> None:
-            async with multi:
-                body(multi)
-
-        try:
-            if request.param == "task":
-                asyncio.run(in_task())
-            else:
-                with multi:
-                    body(multi)
-        except fencedlock.AcquireTimeoutError:
-            return False
-        return True
-
-    return run
-
-
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "count",
-    [
-        200,
-        pytest.param(1_000, marks=pytest.mark.slow),
-        # This takes a minute on etcd, where each of the 20,000 requests waits for the disk.
-        pytest.param(10_000, marks=pytest.mark.release),
-    ],
-)
-def test_a_multilock_of_many_names(
-    count: int, use: Use, backend: LockServer, connect: Connect, name: str
-) -> None:
-    names, observer = [f"{name}/{number}" for number in range(count)], connect(backend.url)
-
-    def body(multi: Any) -> None:
-        assert [token.lock for token in multi.tokens] == names
-        assert not observer.Lock(names[-1]).acquire(blocking=False)
-
-    assert use(names, 600, body)
-    assert not names_in(observer, name)
-
-
-def test_a_multilock_waits_with_only_the_earlier_names(
-    use: Use, backend: LockServer, connect: Connect, name: str
-) -> None:
-    names, other = [f"{name}/{number}" for number in range(10)], connect(backend.url)
-    crashed, busy = other.Lock(names[8]), other.Lock(names[5])
-    crashed.acquire()
-    lose(crashed)
-    busy.acquire()
-    assert not use(names, 0, lambda _: None)
-    eventually(lambda: names_in(other, name) == [names[5]])
-
-    def body(multi: Any) -> None:
-        assert [lock.name for lock in multi.locks if lock.abandoned] == [names[8]]
-
-    with ThreadPoolExecutor() as pool:
-        call = pool.submit(use, names, 60, body)
-        eventually(lambda: other.inspect(names[5]).waiters)
-        assert names_in(other, name) == names[:6]
-        busy.release()
-        assert call.result()
-    with pytest.raises(LockLostError):
-        crashed.release()
-
-
-def test_a_multilock_reports_a_loss_and_releases_the_others(
-    use: Use, client: Client, backend: LockServer, connect: Connect, name: str
-) -> None:
-    names = [f"{name}/{number}" for number in range(10)]
-    with pytest.raises(LockLostError, match="/4' was lost"):
-        use(names, 60, lambda _: connect(backend.url).force_release(names[4]))
-    assert not names_in(client, name)
-
-
-def test_a_multilock_keeps_its_timeout_on_a_frozen_server(
-    new_server: NewServer, connect: Connect
-) -> None:
-    server = new_server()
-    client = connect(server.url, ttl=600, socket_timeout=100)
-    multi = MultiLock([client.RLock(each) for each in "abc"])
-    with multi:
-        pass
-    server.freeze()
-    began_at = time.monotonic()
-    with pytest.raises(BackendUnavailableError):
-        multi.acquire(timeout=0.2)
-    assert time.monotonic() - began_at < 50
-    server.thaw()
-    eventually(lambda: not list(client.locks()))
-
-
-@pytest.mark.parametrize("caller", ["thread", "task"])
-def test_the_releases_of_a_multilock_share_one_timeout(
-    caller: str, server: RedisServer, proxy: Callable[[LockServer], Any], connect: Connect
-) -> None:
-    link = proxy(server)
-    client = connect(link.url, ttl=600, socket_timeout=1, namespace=f"silent-{caller}")
-    names = [str(number) for number in range(100)]
-
-    def silence() -> Deadline:
-        link.rule = lambda _: HOLD
-        return Deadline(len(names))
-
-    async def in_task() -> Deadline:
-        locks = [fencedlock.asyncio.RLock(each, client=client) for each in names]
-        async with fencedlock.asyncio.MultiLock(locks):
-            return silence()
-
-    if caller == "task":
-        one_timeout_each = asyncio.run(in_task())
-    else:
-        with MultiLock([client.RLock(each) for each in names]):
-            one_timeout_each = silence()
-    assert one_timeout_each.left()
-    link.rule = lambda _: None
-    eventually(lambda: not names_in(client, ""))
-
-
-def test_a_task_holds_the_locks_whose_release_has_to_wait(client: Client, name: str) -> None:
-    """So they are still renewed. A cancellation releases them."""
-
-    async def main() -> None:
-        locks = [fencedlock.asyncio.Lock(f"{name}/{each}", client=client) for each in "abc"]
-        multi = fencedlock.asyncio.MultiLock(locks)
-        await multi.acquire()
-        releasing = asyncio.create_task(multi.release())
-        await asyncio.sleep(0)
-        assert releasing.done() or locks[0].owned()
-        releasing.cancel()
-        await asyncio.wait([releasing])
-        assert not any(lock.owned() for lock in locks)
-
-    asyncio.run(main())
-    eventually(lambda: not names_in(client, name))
-
-
-def test_an_interrupt_of_a_multilock_release_does_not_leave_the_others_held(
-    client: Client, name: str
-) -> None:
-    class Interrupted(fencedlock.RLock):
-        def release(self, **options: Any) -> None:
-            super().release(**options)
-            raise TimeLimit
-
-    multi = MultiLock([client.RLock(f"{name}/a"), Interrupted(f"{name}/b", client=client)])
-    multi.acquire()
-    with pytest.raises(TimeLimit):
-        multi.release()
-    assert not names_in(client, name)

@@ -24,7 +24,7 @@ def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "FairLock"])
-def test_the_holder_dies(
+def test_lock_delay_applies_after_a_crash_but_not_after_a_release(
     cls: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     lock, other = getattr(client, cls)(name), contender("process", client)
@@ -41,7 +41,7 @@ def test_the_holder_dies(
 
 
 @pytest.mark.slow
-def test_a_hold_ends_while_its_client_lives(client: fencedlock.Client, name: str) -> None:
+def test_lock_delay_applies_after_max_hold_expires(client: fencedlock.Client, name: str) -> None:
     limited = client.Lock(name, max_hold=TTL_SECONDS)
     with client.RLock(f"{name}/longer"):
         limited.acquire()
@@ -53,7 +53,9 @@ def test_a_hold_ends_while_its_client_lives(client: fencedlock.Client, name: str
         limited.release()
 
 
-def test_the_holder_does_not_count_on_the_delay(new_server: NewServer, connect: Connect) -> None:
+def test_lock_delay_does_not_extend_the_holders_deadline(
+    new_server: NewServer, connect: Connect
+) -> None:
     server = new_server()
     lock = connect(server.url, lock_delay=60, ttl=TTL_SECONDS).RLock("x")
     lock.acquire()
@@ -65,7 +67,7 @@ def test_the_holder_does_not_count_on_the_delay(new_server: NewServer, connect: 
 
 
 @pytest.mark.slow
-def test_the_delay_counts_after_an_outage(new_server: NewServer, connect: Connect) -> None:
+def test_lock_delay_applies_after_an_outage(new_server: NewServer, connect: Connect) -> None:
     server = new_server()
     client = connect(server.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)
     lock = client.RLock("x")

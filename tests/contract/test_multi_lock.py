@@ -40,7 +40,7 @@ def free(locks: list[fencedlock.RLock]) -> bool:
     return not any(lock.info().locked for lock in locks)
 
 
-def test_all_are_held_and_released(locks: list[fencedlock.RLock]) -> None:
+def test_all_locks_are_acquired_and_released_together(locks: list[fencedlock.RLock]) -> None:
     both = MultiLock(locks)
     with both as tokens:
         assert [token.lock for token in tokens] == [lock.name for lock in locks]
@@ -57,11 +57,11 @@ def test_all_are_held_and_released(locks: list[fencedlock.RLock]) -> None:
     assert len(caught.value.__notes__) == 2
 
 
-def test_one_that_is_busy_leaves_none_held(
+def test_no_lock_stays_held_if_any_lock_is_busy(
     locks: list[fencedlock.RLock], contender: NewContender, client: fencedlock.Client
 ) -> None:
     other = contender("thread", client)
-    other.ask("acquire", locks[0].name)  # the last one by its name
+    other.ask("acquire", locks[0].name)  # the last lock in name order
     begun = time.monotonic()
     assert not MultiLock(locks).acquire(timeout=0.2)
     assert time.monotonic() - begun < 5
@@ -75,7 +75,7 @@ def test_one_that_is_busy_leaves_none_held(
 
 
 @pytest.mark.slow
-def test_one_that_is_lost_while_others_are_waited_for_is_acquired_anew(
+def test_a_lock_lost_while_waiting_for_the_others_is_reacquired(
     locks: list[fencedlock.RLock],
     contender: NewContender,
     client: fencedlock.Client,
@@ -103,7 +103,7 @@ def test_one_that_is_lost_while_others_are_waited_for_is_acquired_anew(
     assert free(locks)
 
 
-def test_a_loss_comes_out_of_the_statement(
+def test_the_with_block_raises_if_any_lock_was_lost(
     locks: list[fencedlock.RLock], client: fencedlock.Client
 ) -> None:
     with pytest.raises(fencedlock.LockLostError), MultiLock(locks):
@@ -113,7 +113,9 @@ def test_a_loss_comes_out_of_the_statement(
     assert free(locks)
 
 
-def test_what_is_no_set_of_locks(client: fencedlock.Client, name: str) -> None:
+def test_empty_duplicate_and_foreign_locks_are_rejected(
+    client: fencedlock.Client, name: str
+) -> None:
     one = client.RLock(name)
     wrongs: list[list[Any]] = [[], [one, client.FairLock(name)], [one, threading.RLock()]]
     for wrong in wrongs:
@@ -121,7 +123,7 @@ def test_what_is_no_set_of_locks(client: fencedlock.Client, name: str) -> None:
             MultiLock(wrong)
 
 
-def test_contenders_for_random_triples_never_wait_for_each_other(
+def test_overlapping_multilocks_exclude_each_other_without_deadlock(
     backend: LockServer, server: RedisServer, connect: Callable[..., Any], name: str
 ) -> None:
     inside = dict.fromkeys(range(6), 0)
@@ -197,8 +199,10 @@ def test_tasks_hold_several_locks_together(
     asyncio.run(main())
 
 
-def test_handles_that_others_use_too_are_left_to_them(client: fencedlock.Client, name: str) -> None:
-    """Of a Lock, the depth is that of its handle, whoever has acquired it."""
+def test_a_failed_acquire_does_not_release_locks_of_other_callers(
+    client: fencedlock.Client, name: str
+) -> None:
+    """The depth of a Lock belongs to the lock object, so it includes other callers' holds."""
     shared = [client.Lock(f"{name}/a"), client.Lock(f"{name}/b")]
 
     async def in_tasks() -> None:
@@ -251,7 +255,7 @@ def test_an_exit_stack_keeps_the_locks(
         exit_ = exit_of_statement(dropped)
         dropped.__enter__()
         del exit_
-        eventually(lambda: not dropped.owned())  # the heartbeat has seen to it, and to all before
+        eventually(lambda: not dropped.owned())  # the heartbeat has handled all dropped exits
         assert all(lock.info().locked for lock in locks)
     assert free(locks)
     both = MultiLock(locks)
@@ -260,7 +264,7 @@ def test_an_exit_stack_keeps_the_locks(
     assert free(locks)
 
 
-def test_who_holds_a_lost_lease_hears_of_it(
+def test_acquire_raises_if_the_caller_still_holds_a_lost_lock(
     locks: list[fencedlock.RLock], client: fencedlock.Client
 ) -> None:
     with pytest.raises(fencedlock.LockLostError), locks[2]:
@@ -272,7 +276,7 @@ def test_who_holds_a_lost_lease_hears_of_it(
     assert free(locks)
 
 
-def test_tasks_hold_for_whom_has_called_and_release_all(
+def test_the_calling_task_owns_the_locks_and_releases_all_on_error(
     client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -300,7 +304,7 @@ def test_a_copy_has_the_same_locks(locks: list[fencedlock.RLock]) -> None:
         assert [token.lock for token in tokens] == [lock.name for lock in locks]
 
 
-def test_locks_of_one_name_have_an_order_too(
+def test_locks_with_the_same_name_are_ordered_or_rejected_as_ambiguous(
     server: RedisServer, connect: Callable[..., Any], name: str
 ) -> None:
     two = [connect(server.url, namespace=each).Lock(name) for each in ("shop", "accounts")]
@@ -313,10 +317,10 @@ def test_locks_of_one_name_have_an_order_too(
             MultiLock(ready)
 
 
-def test_an_interrupt_while_locks_are_given_back_leaves_none_held(
+def test_an_interrupt_during_rollback_leaves_no_lock_held(
     locks: list[fencedlock.RLock], client: fencedlock.Client
 ) -> None:
-    """The last one is busy, so that the others are acquired and given back."""
+    """The last lock is busy, so the other locks are acquired and then released again."""
     both = MultiLock(locks)
     with client.Lock(locks[0].name):
         for number in range(200, 10_000, 7):
@@ -328,7 +332,7 @@ def test_an_interrupt_while_locks_are_given_back_leaves_none_held(
                 break
 
 
-def test_an_exit_that_was_looked_up_in_vain_ends_no_later_statement(
+def test_an_unused_exit_lookup_does_not_release_a_later_multilock(
     locks: list[fencedlock.RLock], client: fencedlock.Client, name: str
 ) -> None:
     both = MultiLock(locks)
@@ -347,7 +351,7 @@ def test_an_exit_that_was_looked_up_in_vain_ends_no_later_statement(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 10])
-def test_a_timeout_holds_if_the_server_stops_while_the_last_lock_is_waited_for(
+def test_acquire_times_out_if_the_server_freezes_at_the_last_lock(
     new_server: NewServer, connect: Callable[..., Any], name: str, count: int
 ) -> None:
     own = new_server()

@@ -1,4 +1,4 @@
-"""Requests and coroutines that take turns in one thread do not enter each other's locks."""
+"""Lock ownership among contexts, requests and tasks that share one thread."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from fencedlock.fencing.memory import MonotonicFence
 from tests.support.waiting import eventually, is_free
 
 
-def test_other_work_of_the_thread_does_not_hold_it(client: fencedlock.Client, name: str) -> None:
+def test_another_context_in_the_same_thread_does_not_own_the_lock(
+    client: fencedlock.Client, name: str
+) -> None:
     lock, other = client.RLock(name), contextvars.copy_context()
     with lock:
         for enter in (lock.acquire, fencedlock.MultiLock([lock]).acquire):
@@ -41,7 +43,9 @@ def test_other_work_of_the_thread_does_not_hold_it(client: fencedlock.Client, na
         assert (lock.depth, other.run(lock.owned)) == (1, False)
 
 
-def test_what_the_holder_starts_enters_one_at_a_time(client: fencedlock.Client, name: str) -> None:
+def test_copies_of_the_holders_context_reenter_one_at_a_time(
+    client: fencedlock.Client, name: str
+) -> None:
     lock = client.RLock(name)
     with lock:
         one, two = contextvars.copy_context(), contextvars.copy_context()
@@ -56,7 +60,9 @@ def test_what_the_holder_starts_enters_one_at_a_time(client: fencedlock.Client, 
         assert not one.run(lock.acquire, False)
 
 
-def test_a_hold_is_around_a_loop_that_was_made_before(client: fencedlock.Client, name: str) -> None:
+def test_a_runner_created_before_acquire_sees_the_threads_token(
+    client: fencedlock.Client, name: str
+) -> None:
     async def read() -> fencedlock.FencingToken:
         return client.RLock(name).token
 
@@ -64,7 +70,7 @@ def test_a_hold_is_around_a_loop_that_was_made_before(client: fencedlock.Client,
         assert runner.run(read()) == token
 
 
-def test_many_names_leave_nothing_in_the_context(client: fencedlock.Client, name: str) -> None:
+def test_released_locks_do_not_leak_context_variables(client: fencedlock.Client, name: str) -> None:
     before = len(contextvars.copy_context())
     for number in range(30):
         with client.RLock(f"{name}/{number}"):
@@ -72,7 +78,7 @@ def test_many_names_leave_nothing_in_the_context(client: fencedlock.Client, name
     assert len(contextvars.copy_context()) < before + 5
 
 
-def test_a_guard_keeps_other_work_out() -> None:
+def test_a_fence_guard_excludes_other_contexts_of_the_thread() -> None:
     fence, token = MonotonicFence(), fencedlock.FencingToken("x", 1)
     other = contextvars.copy_context()
     with fence.guard(token), fence.guard(token), pytest.raises(fencedlock.WouldDeadlockError):
@@ -80,7 +86,7 @@ def test_a_guard_keeps_other_work_out() -> None:
 
 
 @pytest.mark.parametrize("is_group", [False, True])
-def test_a_statement_that_ends_in_another_thread_is_released_while_its_thread_is_idle(
+def test_a_with_block_exited_in_another_thread_raises_and_releases(
     is_group: bool, client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -90,7 +96,7 @@ def test_a_statement_that_ends_in_another_thread_is_released_while_its_thread_is
             yield
 
     steps = hold()
-    gc.disable()  # a collection would free the statement's objects in place of their thread
+    gc.disable()  # the lock must be released without the help of the garbage collector
     try:
         with ThreadPoolExecutor(1) as pool:
             pool.submit(next, steps).result()
@@ -103,7 +109,9 @@ def test_a_statement_that_ends_in_another_thread_is_released_while_its_thread_is
 
 
 @pytest.mark.parametrize("cls", ["RLock", "Lock", "async"])
-def test_requests_of_fastapi(cls: str, client: fencedlock.Client, name: str) -> None:
+def test_concurrent_fastapi_requests_exclude_each_other(
+    cls: str, client: fencedlock.Client, name: str
+) -> None:
     fastapi, httpx = pytest.importorskip("fastapi"), pytest.importorskip("httpx")
     app, inside, kept = fastapi.FastAPI(), list[None](), client.RLock(name)
 
@@ -135,7 +143,9 @@ def test_requests_of_fastapi(cls: str, client: fencedlock.Client, name: str) -> 
     eventually(lambda: is_free(client, name))
 
 
-def test_a_task_that_would_end_at_once_is_refused(client: fencedlock.Client, name: str) -> None:
+def test_passing_acquire_directly_to_asyncio_run_is_rejected(
+    client: fencedlock.Client, name: str
+) -> None:
     lock = fencedlock.asyncio.RLock(name, client=client)
     several = fencedlock.asyncio.MultiLock([lock])
     for call in (
@@ -149,7 +159,7 @@ def test_a_task_that_would_end_at_once_is_refused(client: fencedlock.Client, nam
     assert is_free(client, name)
 
 
-def test_the_end_of_a_task_is_told_at_once(
+def test_a_task_that_ends_without_releasing_is_logged_immediately(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     lock = fencedlock.asyncio.RLock(name, client=client)
@@ -164,7 +174,7 @@ def test_the_end_of_a_task_is_told_at_once(
 
 
 @pytest.mark.parametrize("ended", ["loop", "thread"])
-def test_a_task_that_never_goes_on_is_not_renewed(
+def test_a_tasks_lock_is_freed_after_its_loop_or_thread_ends(
     ended: str, client: fencedlock.Client, name: str
 ) -> None:
     lock, loop = fencedlock.asyncio.RLock(name, client=client, ttl=2), asyncio.new_event_loop()
@@ -187,7 +197,7 @@ def test_a_task_that_never_goes_on_is_not_renewed(
     client.close()  # before the lock is garbage, because collecting an unreleased lock warns
 
 
-def test_loops_that_nobody_closes_are_not_kept(client: fencedlock.Client, name: str) -> None:
+def test_the_client_does_not_leak_idle_event_loops(client: fencedlock.Client, name: str) -> None:
     async def visit() -> None:
         async with fencedlock.asyncio.FairLock(name, client=client):
             pass

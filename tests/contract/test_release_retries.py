@@ -1,4 +1,4 @@
-"""No release is dropped, however many there are, and however long the server is away."""
+"""Releases are retried until they succeed, despite outages and slow servers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.waiting import eventually, is_free
 
 
 @pytest.mark.slow
-def test_many_releases_in_an_outage(
+def test_all_releases_during_an_outage_are_retried(
     backend: LockServer, client: fencedlock.Client, connect: Connect, proxy: Any, name: str
 ) -> None:
     wire = proxy(backend)
@@ -39,7 +39,7 @@ def test_many_releases_in_an_outage(
     eventually(lambda: not list(client.locks(name)))
 
 
-def test_closing_goes_on_while_releases_are_answered(
+def test_close_keeps_releasing_while_a_slow_server_responds(
     backend: LockServer,
     client: fencedlock.Client,
     connect: Connect,

@@ -27,7 +27,7 @@ CLASSES = pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 
 @pytest.mark.slow
 @CLASSES
-def test_nobody_gets_the_lock_until_the_time_is_over(
+def test_nobody_acquires_the_lock_until_keep_expires(
     cls: str, client: fencedlock.Client, other: Contender, backend: LockServer, name: str
 ) -> None:
     lock = getattr(client, cls)(name)
@@ -52,7 +52,7 @@ def test_nobody_gets_the_lock_until_the_time_is_over(
 
 @pytest.mark.slow
 @CLASSES
-def test_waiters_get_it_in_their_order_when_the_time_is_over(
+def test_waiters_acquire_in_order_when_keep_expires(
     cls: str, client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     """Their client believes that the lease ends in a minute, and learns that it ends sooner."""
@@ -79,10 +79,10 @@ def test_waiters_get_it_in_their_order_when_the_time_is_over(
 
 @pytest.mark.slow
 @CLASSES
-def test_it_may_be_kept_for_longer_than_its_lease(
+def test_keep_may_be_longer_than_the_ttl(
     cls: str, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
-    """Whoever asks meanwhile changes nothing."""
+    """Attempts to acquire the kept lock do not shorten ``keep``."""
     lock, other = (connect(backend.url, ttl=1) for _ in range(2))
     mine = getattr(lock, cls)(name)
     mine.acquire()
@@ -99,7 +99,7 @@ def test_it_may_be_kept_for_longer_than_its_lease(
     waiting.release()
 
 
-def test_a_dead_waiter_delays_nobody_when_the_time_is_over(
+def test_a_dead_waiter_does_not_block_others_when_keep_expires(
     connect: Callable[..., Any], contender: NewContender, backend: LockServer, name: str
 ) -> None:
     client = connect(backend.url, ttl=60)
@@ -125,7 +125,7 @@ def test_a_dead_waiter_delays_nobody_when_the_time_is_over(
     assert got[0] - begun >= KEEP_SECONDS
 
 
-def test_only_the_last_release_can_keep_it(client: fencedlock.Client, name: str) -> None:
+def test_keep_is_rejected_on_a_nested_release(client: fencedlock.Client, name: str) -> None:
     lock = client.RLock(name)
     with lock:
         lock.acquire()
@@ -138,7 +138,7 @@ def test_only_the_last_release_can_keep_it(client: fencedlock.Client, name: str)
 
 @CLASSES
 @pytest.mark.parametrize("keep", [-1, float("nan"), float("inf"), "1", True, 1e12, "", [], None])
-def test_what_is_no_time_changes_nothing(
+def test_an_invalid_keep_is_rejected_and_the_lock_stays_held(
     cls: str, keep: Any, client: fencedlock.Client, name: str
 ) -> None:
     lock = getattr(client, cls)(name)
@@ -149,7 +149,7 @@ def test_what_is_no_time_changes_nothing(
         assert lock.depth == 1
 
 
-def test_it_stays_closed_when_its_client_is_closed(
+def test_a_kept_lock_outlives_its_client(
     client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     mine = connect(backend.url, ttl=60)
@@ -165,7 +165,7 @@ def test_it_stays_closed_when_its_client_is_closed(
     other.release()
 
 
-def test_it_can_be_opened_by_force(
+def test_force_release_frees_a_kept_lock(
     client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:
     lock = connect(backend.url).RLock(name)
@@ -191,7 +191,7 @@ def test_a_lost_lock_is_not_kept(
 
 
 @pytest.mark.slow
-def test_a_renewal_that_comes_late_does_not_lengthen_the_time(
+def test_a_late_renewal_does_not_extend_keep(
     client: fencedlock.Client,
     connect: Callable[..., Any],
     backend: LockServer,
@@ -213,13 +213,13 @@ def test_a_renewal_that_comes_late_does_not_lengthen_the_time(
     lock.release(keep=KEEP_SECONDS)
     wire.deliver()
     renewal.join(60)
-    assert client.inspect(name).remaining <= max(KEEP_SECONDS, 2)  # etcd's least lease is longer
+    assert client.inspect(name).remaining <= max(KEEP_SECONDS, 2)  # etcd's minimum lease is 2 s
     with client.RLock(name):
         pass
 
 
 @pytest.mark.slow
-def test_it_is_kept_later_if_the_server_does_not_answer(
+def test_keep_takes_effect_after_an_outage(
     new_server: Callable[[], Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = new_server()

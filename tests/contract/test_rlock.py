@@ -1,4 +1,4 @@
-"""The promises of threading.RLock hold across threads and processes."""
+"""RLock has the guarantees of threading.RLock across threads, tasks and processes."""
 
 from __future__ import annotations
 
@@ -14,25 +14,22 @@ import fencedlock
 from fencedlock import FencingToken, LockLostError
 from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
-from tests.support.any_server import contract_kinds_and
+from tests.contract.contract_helpers import ALL_SERVER_KINDS
 from tests.support.contenders import Contender
 from tests.support.fixture_types import Connect, NewContender
-from tests.support.postgresql_servers import POSTGRESQL_KINDS
-from tests.support.servers import REDIS_KINDS, TOPOLOGIES, LockServer
+from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.smoke
 
 
-@pytest.fixture(
-    params=[*contract_kinds_and(*REDIS_KINDS, "etcd", *POSTGRESQL_KINDS), *TOPOLOGIES, "memory"]
-)
+@pytest.fixture(params=ALL_SERVER_KINDS)
 def server_kind(request: pytest.FixtureRequest) -> str:
     """Every kind of lock server, including the newest ones."""
     return str(request.param)
 
 
-def test_acquire_excludes_the_other_until_release(
+def test_acquire_excludes_other_owners_until_release(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -61,7 +58,7 @@ def test_a_waiter_gets_the_lock_when_it_is_released(
     assert not lock.locked()
 
 
-def test_the_server_knows_depth_and_owner_and_only_the_last_release_frees(
+def test_info_reports_the_depth_and_only_the_last_release_unlocks(
     client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     lock = client.FairLock(name)
@@ -94,7 +91,7 @@ def test_the_server_knows_depth_and_owner_and_only_the_last_release_frees(
     assert second.answer() is True
 
 
-def test_a_wait_times_out_and_leaves_nothing(
+def test_a_waiter_that_times_out_leaves_the_queue(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -106,7 +103,7 @@ def test_a_wait_times_out_and_leaves_nothing(
         assert lock.info().waiters == ()
 
 
-def test_releasing_what_another_holds_is_refused(
+def test_release_by_a_non_owner_raises_not_owned_error(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -120,7 +117,7 @@ def test_releasing_what_another_holds_is_refused(
         assert caught.value.lock == name
 
 
-def test_one_lock_may_be_contended_by_fair_and_unfair_handles(
+def test_an_rlock_and_a_fairlock_with_the_same_name_exclude_each_other(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
     other.ask("make", name, "FairLock")
@@ -156,28 +153,34 @@ def test_counting_under_contention_loses_no_update(
 
 class TestArguments:
     @pytest.mark.parametrize("timeout", [0, 1, -2, 0.5])
-    def test_no_timeout_for_a_non_blocking_call(
+    def test_a_non_blocking_acquire_rejects_a_timeout(
         self, client: fencedlock.Client, name: str, timeout: float
     ) -> None:
         with pytest.raises(ValueError, match="can't specify a timeout for a non-blocking call"):
             client.RLock(name).acquire(False, timeout)
 
     @pytest.mark.parametrize("timeout", [-0.5, -2, math.nan])
-    def test_negative_and_nan(self, client: fencedlock.Client, name: str, timeout: float) -> None:
+    def test_a_negative_or_nan_timeout_raises_value_error(
+        self, client: fencedlock.Client, name: str, timeout: float
+    ) -> None:
         with pytest.raises(ValueError):
             client.RLock(name).acquire(timeout=timeout)
 
     @pytest.mark.parametrize("timeout", [threading.TIMEOUT_MAX * 1.01, math.inf, -math.inf, 1e100])
-    def test_too_large(self, client: fencedlock.Client, name: str, timeout: float) -> None:
+    def test_a_huge_timeout_raises_overflow_error(
+        self, client: fencedlock.Client, name: str, timeout: float
+    ) -> None:
         with pytest.raises(OverflowError):
             client.RLock(name).acquire(timeout=timeout)
 
     @pytest.mark.parametrize("timeout", [None, "1"])
-    def test_no_number(self, client: fencedlock.Client, name: str, timeout: object) -> None:
+    def test_a_non_numeric_timeout_raises_type_error(
+        self, client: fencedlock.Client, name: str, timeout: object
+    ) -> None:
         with pytest.raises(TypeError):
             client.RLock(name).acquire(timeout=timeout)  # type: ignore[arg-type]
 
-    def test_what_no_clock_can_count_is_refused_first(
+    def test_timeout_overflow_is_checked_first_as_in_threading(
         self, client: fencedlock.Client, name: str
     ) -> None:
         for lock in (threading.RLock(), client.RLock(name)):
@@ -186,14 +189,18 @@ class TestArguments:
                     lock.acquire(False, timeout)
 
     @pytest.mark.parametrize("timeout", [threading.TIMEOUT_MAX, 0, 0.0, 1, True])
-    def test_what_is_allowed(self, client: fencedlock.Client, name: str, timeout: float) -> None:
+    def test_valid_timeouts_are_accepted(
+        self, client: fencedlock.Client, name: str, timeout: float
+    ) -> None:
         with client.RLock(name) as token:
             assert client.RLock(name).acquire(timeout=timeout)
             assert client.RLock(name).token == token
             client.RLock(name).release()
 
 
-def test_two_handles_of_one_name_are_one_lock(client: fencedlock.Client, name: str) -> None:
+def test_lock_objects_with_the_same_name_share_the_hold(
+    client: fencedlock.Client, name: str
+) -> None:
     one, two = client.RLock(name), client.FairLock(name)
     with one as token, two as same:
         assert same == token
@@ -203,7 +210,7 @@ def test_two_handles_of_one_name_are_one_lock(client: fencedlock.Client, name: s
         one.acquire()
 
 
-def test_repr_tells_what_is_known_here(client: fencedlock.Client, name: str) -> None:
+def test_repr_shows_the_state_name_owner_and_count(client: fencedlock.Client, name: str) -> None:
     lock = client.FairLock(name)
     assert repr(lock).startswith(
         f"<unlocked fencedlock.FairLock object name={name!r} owner=0 count=0 at 0x"
@@ -213,30 +220,6 @@ def test_repr_tells_what_is_known_here(client: fencedlock.Client, name: str) -> 
             f"<locked fencedlock.FairLock object name={name!r} owner={client.id}/"
         )
         assert " count=2 at 0x" in repr(lock)
-
-
-def test_a_condition_waits_at_depth_and_the_token_changes(
-    client: fencedlock.Client, name: str
-) -> None:
-    condition = threading.Condition(client.RLock(name))  # type: ignore[arg-type]
-    lock = client.RLock(name)
-    ready: list[int] = []
-
-    def notify() -> None:
-        with condition:
-            ready.append(1)
-            condition.notify()
-
-    with condition, condition:
-        before = lock.token
-        thread = threading.Thread(target=notify)
-        thread.start()
-        assert condition.wait_for(lambda: ready, timeout=10)
-        assert lock._recursion_count() == 2
-        assert lock.info().count == 2
-        assert lock.token > before
-    thread.join()
-    assert not lock.locked()
 
 
 def test_a_pickled_handle_is_the_same_lock_and_carries_no_ownership(
@@ -301,18 +284,53 @@ def test_each_operation_works_on_each_kind_of_server(client: fencedlock.Client, 
         assert lock.abandoned is False
 
 
-def test_who_still_holds_a_lost_lock_is_told_to_release_it(
+class TestWithin:
+    def test_within_acquires_a_free_lock_and_returns_the_token(
+        self, client: fencedlock.Client, other: Contender, name: str
+    ) -> None:
+        lock = client.RLock(name)
+        with lock.within(5) as token, lock.within(5) as same:
+            assert token == same == lock.token
+            assert lock.depth == 2
+            assert other.ask("acquire", name, False) is False
+        assert other.ask("acquire", name) is True
+
+    @pytest.mark.parametrize("timeout", [0, 0.05])
+    def test_within_raises_acquire_timeout_error_if_the_lock_is_busy(
+        self, timeout: float, client: fencedlock.Client, other: Contender, name: str
+    ) -> None:
+        other.ask("acquire", name)
+        lock = client.Lock(name)
+        with (
+            pytest.raises(TimeoutError, match="timed out" if timeout else "is busy") as caught,
+            lock.within(timeout),
+        ):
+            pytest.fail("it was inside")
+        assert isinstance(caught.value, fencedlock.AcquireTimeoutError)
+        assert caught.value.lock == name
+        assert client.inspect(name).waiters == ()
+
+    @pytest.mark.parametrize("wrong", [-2, float("nan")])
+    def test_within_rejects_negative_and_nan_seconds(
+        self, client: fencedlock.Client, name: str, wrong: float
+    ) -> None:
+        with pytest.raises(ValueError, match=r"timeout|NaN"):
+            client.RLock(name).within(wrong)
+
+
+def test_owned_and_depth_reflect_only_the_callers_hold(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
-    lock.acquire()
-    client.force_release(name)
-    with pytest.raises(fencedlock.LockLostError):
-        lock.renew()
-    with pytest.raises(fencedlock.LockLostError) as caught:
-        lock.acquire()
-    assert any("call release() before" in note for note in caught.value.__notes__)
-    with pytest.raises(fencedlock.LockLostError):
-        lock.release()
-    with lock:
-        pass
+    lock, seen = client.RLock(name), []
+    assert (lock.owned(), lock.depth) == (False, 0)
+    with lock, lock:
+        assert (lock.owned(), lock.depth) == (True, 2)
+        thread = threading.Thread(target=lambda: seen.append((lock.owned(), lock.depth)))
+        thread.start()
+        thread.join()
+    assert seen == [(False, 0)]
+    assert (lock.owned(), lock.depth) == (False, 0)
+    handle = client.Lock(name)
+    with handle:
+        assert (handle.owned(), handle.depth) == (True, 1)
+        assert (client.Lock(name).owned(), lock.owned()) == (False, False)

@@ -1,4 +1,4 @@
-"""Threads of one client, and tasks of one loop, hand an RLock to each other."""
+"""RLock batches: threads of one client, or tasks of one loop, pass the lock without the server."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _long_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def _no_timers(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Turns off the wake-ups that would hide a backlog which everybody has forgotten."""
+    """Turns off the periodic wake-ups, which would hide a missed notification of the backlog."""
     monkeypatch.setattr(thread_driver, "FIRST_SLEEP_SECONDS", 600)
     monkeypatch.setattr(local_queues, "CHECK_SECONDS", 600)
     monkeypatch.setattr(client._state, "takes_over", False)
@@ -71,7 +71,7 @@ def join_backlog(client: Client, name: str, contender: NewContender) -> JoinBack
 
 
 async def start_in_backlog(client: Client, name: str, **options: Any) -> asyncio.Task[FencingToken]:
-    """Start a task that visits the lock. It waits in the backlog, without a timeout."""
+    """Start a task that waits in the backlog without a timeout, then acquires and releases."""
 
     async def turn() -> FencingToken:
         async with fencedlock.asyncio.RLock(name, client=client, **options) as token:
@@ -84,7 +84,7 @@ async def start_in_backlog(client: Client, name: str, **options: Any) -> asyncio
 
 
 def end_batches() -> None:
-    """Let the time of every batch be over, until the end of the test."""
+    """Make every batch expire immediately, until the end of the test."""
     local_queues.BATCH_SECONDS = 0
 
 
@@ -128,7 +128,7 @@ def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
     assert not client._state.queues._by_key
 
 
-def test_the_member_is_overtaken_by_one_batch_only(
+def test_a_waiter_at_the_server_is_overtaken_by_only_one_batch(
     client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = client.RLock(name)
@@ -143,7 +143,7 @@ def test_the_member_is_overtaken_by_one_batch_only(
 
 
 @pytest.mark.parametrize("why", ["time", "ttl", "renewed", "depth"])
-def test_anything_unusual_goes_by_the_server(
+def test_a_batch_ends_on_timeout_a_different_ttl_renewal_or_nesting(
     why: str, client: Client, name: str, join_backlog: JoinBacklog
 ) -> None:
     lock = client.RLock(name)
@@ -160,7 +160,7 @@ def test_anything_unusual_goes_by_the_server(
     assert int(heir.ask("token", name)) >= int(first) + 16
 
 
-def test_a_passed_hold_is_like_any_other(
+def test_a_passed_hold_can_be_renewed_nested_and_lost(
     client: Client, name: str, join_backlog: JoinBacklog
 ) -> None:
     with client.RLock(name) as first:
@@ -185,14 +185,14 @@ def test_a_passed_hold_is_attached_with_its_own_token(
         assert int(token) == int(first) + 1
 
 
-def test_all_holders_of_a_lost_batch_are_told(
+def test_all_holders_of_a_lost_batch_are_notified(
     client: Client, name: str, join_backlog: JoinBacklog, caplog: pytest.LogCaptureFixture
 ) -> None:
     told = threading.Event()
     lock = client.RLock(name, on_lost=lambda *_: told.set())
     with lock as first:
         heir = join_backlog()
-        # No renewal falls into a real batch.
+        # A real batch is too short to include a renewal.
         client._state.scheduler.discard(handle_of(lock).own_hold())
         client.force_release(name)
     assert heir.answer()
@@ -229,8 +229,10 @@ def test_no_token_is_below_a_raised_floor(
     assert waiter.result() > floor
 
 
-def test_all_in_a_backlog_learn_of_an_outage(connect: Connect, own_server: NewRedis) -> None:
-    """One after another, they would need longer than the test may take."""
+def test_all_waiters_in_the_backlog_raise_in_an_outage(
+    connect: Connect, own_server: NewRedis
+) -> None:
+    """If each waiter started its own outage_timeout in turn, the test would time out."""
     server = own_server()
     lock = connect(server.url, outage_timeout=3).RLock("x")
     server.kill()
@@ -254,7 +256,7 @@ def test_a_release_may_be_interrupted_anywhere(
             lock.release()
         assert heir.answer()
         eventually(lambda: not client._state.scheduler.cleanups)
-        heir.ask("renew", name)  # nobody has released it behind its back
+        heir.ask("renew", name)  # raises if a cleanup has released the heir's hold
         assert not heir.ask("abandoned", name)
         heir.ask("release", name)
         eventually(lambda: not client._state.claims)
@@ -264,7 +266,9 @@ def test_a_release_may_be_interrupted_anywhere(
 
 
 @pytest.mark.parametrize("end", ["nothing", "cancel before", "cancel after", "timeout"])
-def test_tasks_pass_the_lock_on_also_if_one_gives_up(end: str, client: Client, name: str) -> None:
+def test_tasks_pass_the_lock_past_a_cancelled_or_timed_out_waiter(
+    end: str, client: Client, name: str
+) -> None:
     lock = fencedlock.asyncio.RLock(name, client=client)
 
     async def turn(seconds: float = 60) -> int:
@@ -292,7 +296,7 @@ def test_tasks_pass_the_lock_on_also_if_one_gives_up(end: str, client: Client, n
 
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.usefixtures("_no_timers")
-def test_what_was_passed_to_a_stopped_loop_is_released(
+def test_a_lock_passed_to_a_blocked_event_loop_is_released(
     is_lost: bool, client: Client, name: str
 ) -> None:
     told = threading.Event()
@@ -306,7 +310,7 @@ def test_what_was_passed_to_a_stopped_loop_is_released(
             state.scheduler.discard(handle_of(lock).own_hold())
             if is_lost:
                 client.force_release(name)
-        (heir,) = state.claims.values()  # the loop stands still from here on
+        (heir,) = state.claims.values()  # the event loop is blocked from here on
         assert heir.inherited is not None
         eventually(lambda: state.scheduler._connection_check_at is None)  # no hold needs a check
         end_batches()
@@ -371,7 +375,7 @@ def test_a_thread_is_served_after_a_hold_that_is_not_passed_on(
         statements.extend(exits)
         return waiter
 
-    statements: list[object] = []  # keeps the other statements from being dropped
+    statements: list[object] = []  # keeps the exits alive in the other cases
     with ThreadPoolExecutor(1) as owner:
         waiter = owner.submit(hold_and_end).result()
         if end == "owner ends":
@@ -447,10 +451,10 @@ def test_a_task_is_served_wherever_a_release_is_interrupted(
 
 
 @on_one_server
-def test_a_hold_that_is_lost_before_it_begins_makes_room(
+def test_a_hold_lost_during_acquire_advances_the_backlog(
     client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The heartbeat has nothing left to do, and has seen the queue only with its member."""
+    """The heartbeat is idle, and last checked the local queue before its member left."""
     leave = local_queues.LocalQueue.leave
     backlogs: list[list[Claim]] = []
 

@@ -1,4 +1,4 @@
-"""Lost replies, lost requests and late packets do no harm.
+"""Retries are safe: lost requests, lost responses and late packets do no harm.
 
 They never cause a wrong count, a lost lock or a lock that nobody holds.
 """
@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock.errors import BackendError
+from tests.contract.contract_helpers import REQUEST_SECONDS, TTL_SECONDS
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
@@ -24,29 +24,9 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.smoke
 
-TTL_SECONDS = 3
-REQUEST_SECONDS = 0.5
-
-
-@pytest.fixture
-def wire(backend: LockServer, proxy: Callable[[LockServer], Any]) -> Any:
-    return proxy(backend)
-
-
-@pytest.fixture
-def remote(wire: Any, connect: Connect) -> fencedlock.Client:
-    """A client behind the proxy, whose requests time out soon.
-
-    It has already opened everything that it opens only once.
-    """
-    remote = connect(wire.url, ttl=TTL_SECONDS, socket_timeout=REQUEST_SECONDS)
-    with remote.RLock("warm up"):
-        remote._state.listen(5)
-    return remote
-
 
 def nth(wire: Any, number: int, fate: str) -> Callable[[Any], str | None]:
-    """Return a rule that inflicts this fate on the n-th operation."""
+    """Return a rule that applies ``fate`` to the n-th operation."""
     calls = iter(range(1_000_000))
 
     def rule(request: Any) -> str | None:
@@ -100,7 +80,7 @@ def life_of_a_kept_lock(remote: fencedlock.Client, client: fencedlock.Client, na
 
 @pytest.mark.parametrize("fate", [LOSE_REPLY, LOSE])
 @pytest.mark.parametrize("life", [life_of_a_hold, life_of_a_waiter, life_of_a_kept_lock])
-def test_a_lost_packet_at_any_position_changes_nothing(
+def test_losing_any_request_or_response_leaves_the_lock_consistent(
     life: Callable[..., None],
     fate: str,
     backend: LockServer,
@@ -119,7 +99,7 @@ def test_a_lost_packet_at_any_position_changes_nothing(
         try:
             life(remote, client, each)
         except fencedlock.BackendUnavailableError:
-            # A manual renewal, and an acquire whose time is up, may raise the error. Then nothing
+            # A manual renewal, and an acquire that times out, may raise the error. Then nothing
             # may be left behind.
             wire.rule = lambda request: None
             lock = remote.FairLock(each)
@@ -134,7 +114,7 @@ def test_a_lost_packet_at_any_position_changes_nothing(
 
 
 class TestLatePackets:
-    """The network holds each packet back until its sender has gone on.
+    """The proxy delays a request until its sender has retried or given up.
 
     By then the hold has ended, and another hold has begun.
     """
@@ -160,7 +140,7 @@ class TestLatePackets:
             assert not after.waiters
         assert backend.leftovers(name) <= {":withdrawn"}
 
-    def test_acquire(
+    def test_a_late_acquire_has_no_effect(
         self,
         backend: LockServer,
         client: fencedlock.Client,
@@ -173,7 +153,7 @@ class TestLatePackets:
             pass
         self.next_hold_is_untouched(backend, client, wire, name)
 
-    def test_acquire_that_was_given_up(
+    def test_a_late_acquire_after_a_timeout_has_no_effect(
         self,
         backend: LockServer,
         client: fencedlock.Client,
@@ -190,7 +170,7 @@ class TestLatePackets:
         eventually(lambda: backend.leftovers(name) in marks)
         self.next_hold_is_untouched(backend, client, wire, name)
 
-    def test_acquire_on_a_connection_that_broke(
+    def test_a_late_acquire_from_a_broken_connection_has_no_effect(
         self,
         backend: LockServer,
         client: fencedlock.Client,
@@ -198,7 +178,7 @@ class TestLatePackets:
         wire: Any,
         name: str,
     ) -> None:
-        """The packet arrives before its time is up.
+        """The request reaches the server before its timeout.
 
         It has no effect only because the release has told the server that this claim has ended.
         The server remembers that until the request's timeout, so the timeout is long here.
@@ -214,7 +194,7 @@ class TestLatePackets:
         assert backend.leftovers(name) == {":withdrawn"}
         self.next_hold_is_untouched(backend, client, wire, name)
 
-    def test_acquire_that_was_interrupted(
+    def test_a_late_acquire_after_an_interrupt_has_no_effect(
         self,
         backend: LockServer,
         client: fencedlock.Client,
@@ -244,7 +224,7 @@ class TestLatePackets:
         self.next_hold_is_untouched(backend, client, wire, name)
 
     @pytest.mark.parametrize("blocking", [True, False])
-    def test_acquire_of_a_client_that_was_closed(
+    def test_a_late_acquire_from_a_closed_client_has_no_effect(
         self,
         blocking: bool,
         backend: LockServer,
@@ -275,7 +255,7 @@ class TestLatePackets:
         assert errors
 
     @pytest.mark.parametrize("fate", [HOLD, HOLD_AND_CUT])
-    def test_nested_acquire(
+    def test_a_late_nested_acquire_has_no_effect(
         self,
         fate: str,
         backend: LockServer,
@@ -301,7 +281,7 @@ class TestLatePackets:
         wire.held = held
         self.next_hold_is_untouched(backend, client, wire, name)
 
-    def test_renewal(
+    def test_a_late_renewal_has_no_effect(
         self,
         backend: LockServer,
         client: fencedlock.Client,
@@ -315,7 +295,7 @@ class TestLatePackets:
             assert remote.FairLock(name).token == token
         self.next_hold_is_untouched(backend, client, wire, name)
 
-    def test_release(
+    def test_a_late_release_has_no_effect(
         self,
         backend: LockServer,
         client: fencedlock.Client,
@@ -327,7 +307,7 @@ class TestLatePackets:
             self.hold_first(wire, "release")
         self.next_hold_is_untouched(backend, client, wire, name)
 
-    def test_withdrawal(
+    def test_a_late_withdrawal_has_no_effect(
         self,
         backend: LockServer,
         client: fencedlock.Client,
@@ -340,7 +320,7 @@ class TestLatePackets:
             eventually(lambda: not client.inspect(name).waiters)
         self.next_hold_is_untouched(backend, client, wire, name)
 
-    def test_withdrawal_while_its_client_waits_again(
+    def test_a_late_withdrawal_does_not_remove_the_clients_next_waiter(
         self,
         client: fencedlock.Client,
         remote: fencedlock.Client,
@@ -376,7 +356,7 @@ class TestLatePackets:
             HOLD if not wire.held and wire.is_call(request, kind, *words) else None
         )
 
-    def test_acquire_of_a_hold_that_was_lost(
+    def test_a_late_acquire_of_a_lost_hold_has_no_effect(
         self, backend: LockServer, client: fencedlock.Client, connect: Connect, wire: Any, name: str
     ) -> None:
         """The lock was taken from its holder, and only then its first packet arrives."""
@@ -398,7 +378,7 @@ class TestLatePackets:
         assert not client.inspect(name).locked
 
 
-def test_a_late_forced_release_leaves_the_next_hold_alone(
+def test_a_late_force_release_does_not_affect_the_next_hold(
     client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -412,7 +392,7 @@ def test_a_late_forced_release_leaves_the_next_hold_alone(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("used", [False, True])
-def test_a_grant_that_is_read_after_its_lease_is_not_used(
+def test_a_grant_received_after_its_lease_expired_is_not_used(
     used: bool,
     backend: LockServer,
     client: fencedlock.Client,
@@ -421,7 +401,7 @@ def test_a_grant_that_is_read_after_its_lease_is_not_used(
     wire: Any,
     name: str,
 ) -> None:
-    """The process is frozen between its request and the answer.
+    """The process is frozen between its request and the response.
 
     When it wakes, a successor holds the lock.
     """
@@ -448,58 +428,7 @@ def test_a_grant_that_is_read_after_its_lease_is_not_used(
     eventually(partial(is_tidy, backend, name))
 
 
-def test_a_shorter_lease_whose_answer_is_lost_is_believed(
-    remote: fencedlock.Client, client: fencedlock.Client, wire: Any, name: str
-) -> None:
-    lock = remote.RLock(name, ttl=30)
-    with lock:
-        wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
-        with pytest.raises(fencedlock.BackendUnavailableError):
-            lock.renew(ttl=2)
-        assert lock.remaining() <= 2
-        wire.rule = lambda request: None
-
-
-class TestRenewalsGoOn:
-    """A healthy hold is renewed, whatever else goes wrong."""
-
-    def survives(self, lock: fencedlock.RLock, seconds: float) -> None:
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
-            lock.ensure_held()
-            time.sleep(0.02)
-
-    @pytest.mark.slow
-    def test_while_a_release_is_not_answered(self, connect: Connect, wire: Any, name: str) -> None:
-        # Each timeout costs a connection, so the lease must leave time for slow handshakes.
-        client = connect(wire.url, ttl=30, socket_timeout=2)
-        stuck, healthy = client.RLock(f"{name}/stuck"), client.RLock(f"{name}/healthy", ttl=3)
-        stuck.acquire()
-        with healthy:
-            wire.rule = lambda request: (
-                LOSE
-                if wire.is_call(request, "release") and wire.mentions(request, b"stuck")
-                else None
-            )
-            stuck.release()
-            self.survives(healthy, 5)
-            wire.rule = lambda request: None
-
-    def test_after_a_cleanup_that_is_refused(self, remote: fencedlock.Client) -> None:
-        def refuse(timeout_seconds: float) -> None:
-            raise BackendError("WRONGTYPE")
-
-        done = threading.Event()
-        remote._state.scheduler.clean_up(
-            "one that is refused", refuse, lambda: time.monotonic() + 5
-        )
-        remote._state.scheduler.clean_up(
-            "one that works", lambda timeout_seconds: done.set(), lambda: time.monotonic() + 5
-        )
-        assert done.wait(10)
-
-
-def test_closing_does_not_wait_for_each_hold_of_a_silent_server(
+def test_close_does_not_wait_per_lock_on_an_unresponsive_server(
     connect: Connect, wire: Any, name: str
 ) -> None:
     client = connect(wire.url, ttl=3, socket_timeout=0.4)

@@ -1,4 +1,4 @@
-"""Permits, readers, writers and terms have the guarantees of an RLock."""
+"""Semaphore, RWLock and Election have the same guarantees as an RLock."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = [
 ]
 
 
-def test_two_copies_of_one_process_exclude_each_other(
+def test_processes_restored_from_one_snapshot_exclude_each_other(
     role: str, actor: NewActor, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Processes that were restored from one snapshot have the same ids of clients and owners."""
@@ -71,7 +71,9 @@ def test_waiters_are_served_in_order_with_rising_tokens(
     assert is_free(holder.client, name)
 
 
-def test_a_loss_reaches_the_holder_and_its_successor(role: str, actor: NewActor, name: str) -> None:
+def test_a_lost_lock_is_reported_to_the_holder_and_its_successor(
+    role: str, actor: NewActor, name: str
+) -> None:
     holder, successor, reasons = actor(), actor(), queue.Queue[str]()
     held = holder.take(role, name, on_lost=lambda _, reason: reasons.put(reason))
     token = holder.get(held, "token")
@@ -96,7 +98,7 @@ def test_closing_the_client_releases(role: str, actor: NewActor, name: str) -> N
 
 
 @pytest.mark.slow
-def test_max_hold_ends_a_hold(role: str, actor: NewActor, name: str) -> None:
+def test_a_lock_held_past_its_time_limit_is_lost(role: str, actor: NewActor, name: str) -> None:
     holder = actor()
     held = holder.take(role, name, ttl=2, max_hold=2)
     assert actor().take(CONFLICTING_ROLE[role], name) is not None
@@ -132,7 +134,9 @@ def killed_afterwards(backend: LockServer, role: str, name: str, **settings: Any
 
 @pytest.mark.not_in_memory
 @pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
-def test_a_try_takes_over(role: str, backend: LockServer, actor: NewActor, name: str) -> None:
+def test_a_non_blocking_acquire_takes_over_from_a_killed_holder(
+    role: str, backend: LockServer, actor: NewActor, name: str
+) -> None:
     successor = actor()
     with killed_afterwards(backend, role, name, ttl=600):
         assert successor.take(CONFLICTING_ROLE[role], name, 0) is None
@@ -142,7 +146,7 @@ def test_a_try_takes_over(role: str, backend: LockServer, actor: NewActor, name:
 
 @pytest.mark.not_in_memory
 @pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
-def test_another_kind_takes_over(
+def test_another_kind_of_lock_takes_over_from_a_killed_holder(
     role: str, backend: LockServer, actor: NewActor, name: str
 ) -> None:
     other_kind = {"permit": "lock", "reader": "permit", "writer": "term", "term": "writer"}[role]
@@ -155,7 +159,7 @@ def test_another_kind_takes_over(
 
 @pytest.mark.slow
 @pytest.mark.not_in_memory
-def test_a_name_is_idle_after_a_dead_holder_s_lease_and_lock_delay(
+def test_a_name_is_free_after_a_dead_holders_ttl_and_lock_delay(
     role: str, backend: LockServer, actor: NewActor, name: str
 ) -> None:
     successor = actor()

@@ -1,4 +1,4 @@
-"""The tokens of permits and readers are a name and a number, which any fence can judge."""
+"""Fencing tokens of Semaphore and RWLock are a name and a number, so any fence can check them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_fence_accepts_concurrent_permits_and_refuses_a_lost_one(
     holder.client.close()
 
 
-def test_one_of_several_tokens_is_not_checked_by_accident(client: Client, name: str) -> None:
+def test_a_permit_with_several_slots_has_no_single_token(client: Client, name: str) -> None:
     permit, fence = client.Semaphore(name, 2).permit(2), MonotonicFence()
     with pytest.raises(LockLostError), permit.within(60) as bound:
         with pytest.raises(ConfigurationError, match=r"permit\.tokens"):
@@ -60,7 +60,9 @@ def test_only_the_slots_of_a_lost_hold_are_abandoned(client: Client, name: str) 
         assert not repaired.abandoned
 
 
-def test_one_reader_s_check_does_not_hide_the_loss_of_another(actor: NewActor, name: str) -> None:
+def test_a_readers_fence_check_does_not_hide_another_readers_loss(
+    actor: NewActor, name: str
+) -> None:
     first, second = actor(), actor()
     checked, unchecked = first.take("reader", name), second.take("reader", name)
 
@@ -75,7 +77,7 @@ def test_one_reader_s_check_does_not_hide_the_loss_of_another(actor: NewActor, n
         second.do(unchecked.release)
 
 
-def test_a_reader_shares_no_token_below_a_raised_floor(actor: NewActor, name: str) -> None:
+def test_new_readers_share_a_token_above_a_raised_floor(actor: NewActor, name: str) -> None:
     readers = [actor() for _ in range(3)]
     held = [readers[0].take("reader", name)]
     floor = FencingToken(name, int(readers[0].get(held[0], "token")) + 10**9)
@@ -86,11 +88,12 @@ def test_a_reader_shares_no_token_below_a_raised_floor(actor: NewActor, name: st
         each.client.close()
 
 
-def test_random_readers_and_writers_are_fenced_exactly(actor: NewActor, name: str) -> None:
+def test_tokens_of_random_readers_and_writers_match_the_model(actor: NewActor, name: str) -> None:
     """The model has phases: one for each writer, and one for each group of overlapping readers.
 
-    All who hold have one token, so no valid token is refused. It rises with each phase, so no stale
-    token is accepted. A writer's phase includes its own reads, and ends when it stops writing.
+    Concurrent holders share one token, so no valid token is rejected. The token increases with each
+    phase, so no stale token is accepted. A writer's phase includes its own reads, and ends when it
+    stops writing.
     """
     rng = random.Random(1)
     locks = {each: each.make("RWLock", name) for each in (actor(), actor(), actor())}

@@ -1,6 +1,6 @@
-"""Any sequence of operations of several owners has the same effect on a real lock as on a model.
+"""A Hypothesis state machine that compares RLock and FairLock with a model.
 
-Leases end when the test wants it, by the server's own means, as if their time had run out.
+Several owners run random operations. The test expires leases directly on the server.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Model:
     abandoned: bool = False
     """True if the last hold ended without a release."""
     detached: bool = False
-    """True if nobody holds the lock for which the holder has a secret."""
+    """True if the lock is detached and has not been attached yet."""
 
     def ask(self, owner: int, *, wait: bool) -> list[int]:
         """Let an owner without a hold ask for the lock. Return the owners that are granted it."""
@@ -106,7 +106,7 @@ class Model:
         self.detached = True
 
     def attach(self, owner: int) -> None:
-        """Let an owner without a hold have the detached one."""
+        """Let an owner without a hold attach the detached hold."""
         self.holder, self.holds[owner], self.detached = owner, ModelHold(), False
 
 
@@ -127,7 +127,7 @@ class LockMachine(RuleBasedStateMachine):
         self.waiting: dict[int, tuple[Future[bool], fencedlock.Cancellation]] = {}
         self.last_token = 0
         self.secrets: list[str] = []
-        """The secrets of all holds that were detached. The last one is that of the latest."""
+        """The secrets of all holds that were detached, oldest first."""
         self.was_abandoned = False
         """Whether the hold before the present one, or before the detached one, was abandoned."""
 
@@ -145,9 +145,7 @@ class LockMachine(RuleBasedStateMachine):
             self.at(owner, action)
 
     def granted(self, owners: list[int]) -> None:
-        """Check that these owners hold the lock now, each with a new token, and know how the hold
-        before ended.
-        """
+        """Check that these owners hold the lock, with a new token and the right ``abandoned``."""
         for owner in owners:
             if owner in self.waiting:
                 assert self.waiting.pop(owner)[0].result(PATIENCE_SECONDS) is True
@@ -166,7 +164,7 @@ class LockMachine(RuleBasedStateMachine):
             assert self.at(owner, lambda: lock.acquire(False)) is (owner in granted)
             self.granted(granted)
         elif hold.taken:
-            self.expect(owner, LockLostError, lock.renew)  # a nested acquire does not ask
+            self.expect(owner, LockLostError, lock.renew)  # nesting would not detect the loss
             self.expect(owner, LockLostError, lambda: lock.acquire(False))
         else:
             hold.depth += 1
@@ -208,7 +206,7 @@ class LockMachine(RuleBasedStateMachine):
             return
         if hold.taken:
             if hold.depth > 1:
-                self.expect(owner, LockLostError, lock.renew)  # a nested release does not ask
+                self.expect(owner, LockLostError, lock.renew)  # a nested release misses the loss
             self.expect(owner, LockLostError, lock.release)
         else:
             self.at(owner, lock.release)
@@ -269,7 +267,7 @@ class LockMachine(RuleBasedStateMachine):
             assert self.model.holder is not None
             self.expect(self.model.holder, LockLostError, self.locks[self.model.holder].renew)
         self.model.take()
-        # They would ask by themselves at the end of the lease that they were told of.
+        # Wake the waiters, which would otherwise retry only when the original lease expires.
         for owner in list(self.waiting):
             self.clients[owner]._state.reconnected()
         self.granted(self.model.hand_over())
@@ -343,7 +341,7 @@ def end_lease(server: LockServer, name: str) -> None:
 
 
 @pytest.mark.not_in_memory
-def test_a_lock_does_what_its_model_does(backend: LockServer, connect: Connect) -> None:
+def test_random_lock_operations_match_the_model(backend: LockServer, connect: Connect) -> None:
     class Machine(LockMachine):
         server = backend
         clients = tuple(connect(backend.url, ttl=TTL_SECONDS) for _ in range(OWNERS + 1))

@@ -1,4 +1,4 @@
-"""A quorum refuses the features that it lacks as soon as it is known to be a lock's client.
+"""Features that a Redis quorum does not support raise ConfigurationError as early as possible.
 
 No server is needed: the hosts of the quorum do not exist.
 """
@@ -112,7 +112,7 @@ def test_a_given_client_is_checked_at_creation(case: Case, name: str) -> None:
 
 
 @pytest.mark.parametrize("cls", ["Semaphore", "BoundedSemaphore", "RWLock"])
-def test_the_methods_of_a_client_refuse_too(cls: str, name: str) -> None:
+def test_client_factory_methods_reject_unsupported_locks(cls: str, name: str) -> None:
     with fencedlock.connect(QUORUM) as client, CASES[cls].refusal(name):
         getattr(client, cls)(name)
 
@@ -139,7 +139,7 @@ def test_a_later_configure_is_refused_and_changes_nothing(case: Case, name: str)
     use(made)  # the previous target is reopened
 
 
-def test_creating_and_refusing_leave_no_client_and_no_thread(case: Case, name: str) -> None:
+def test_a_rejected_configure_leaks_no_client_or_thread(case: Case, name: str) -> None:
     threads = set(threading.enumerate())
     _made = case.make(name)
     with case.refusal(name):
@@ -179,7 +179,7 @@ def test_supported_locks_are_not_refused(name: str) -> None:
     make()
 
 
-def test_an_unreachable_lock_does_not_count(case: Case, name: str) -> None:
+def test_configure_ignores_locks_awaiting_garbage_collection(case: Case, name: str) -> None:
     _same_name = fencedlock.RLock(name)
     with fencedlock.configure("memory://"):
         gc.disable()
@@ -202,7 +202,7 @@ def test_a_decorator_does_not_resolve_a_lazy_client(name: str) -> None:
 
 class TestEnvironment:
     @pytest.mark.parametrize("url", [QUORUM, QUORUM.replace("redis", "valkeys")])
-    def test_the_variable_stands_for_the_default_client(
+    def test_fencedlock_url_is_checked_without_creating_a_client(
         self, case: Case, name: str, url: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv("FENCEDLOCK_URL", url)
@@ -217,7 +217,7 @@ class TestEnvironment:
         fencedlock.configure("memory://")
         use(case.make(name))
 
-    def test_a_variable_that_is_set_later_affects_only_that_lock(
+    def test_setting_fencedlock_url_later_fails_only_unsupported_locks(
         self, case: Case, name: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         made = case.make(name)

@@ -1,1 +1,1 @@
-"""What a lock is, without a server."""
+"""Unit tests of ``fencedlock._core``, which need no server."""

@@ -1,4 +1,4 @@
-"""A claim on a lock that no server knows."""
+"""Fixtures for the core tests: a ``Claim`` without a server, and no margin for clock drift."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.claims import LEASE_SECONDS
 
 @pytest.fixture(autouse=True)
 def _perfect_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let clients count on the whole of a lease, so that the times in the tests are round."""
+    """Let clients trust the full length of a lease, so that the times in the tests are round."""
     monkeypatch.setattr("fencedlock._core.claims.TRUSTED_FRACTION", 1.0)
 
 

@@ -1,4 +1,4 @@
-"""Claims and holds decide by what they are told, without a server, a thread or a clock."""
+"""State changes of ``Claim`` and ``Hold``, tested without a server, a thread or a clock."""
 
 from __future__ import annotations
 
@@ -29,16 +29,14 @@ def test_the_late_response_to_a_keepalive_does_not_postpone_a_poll(claim: Claim)
     assert claim.recheck_at == 50.0
 
 
-class TestMessagesOfGrants:
-    def test_one_that_comes_in_time_is_the_grant_until_the_server_forgets_the_waiter(
-        self, claim: Claim
-    ) -> None:
+class TestGrantNotifications:
+    def test_a_timely_notification_grants_the_lock_for_the_waiter_ttl(self, claim: Claim) -> None:
         waits(claim, 10.0, issued=5)
         claim.notified(6, abandoned=True, now=12.0)
         assert claim.grant == (6, 10.0 + LEASE_SECONDS, True, True)
 
     @pytest.mark.parametrize("token", [4, 5])
-    def test_one_of_a_grant_that_was_known_when_the_server_said_wait_is_old(
+    def test_a_notification_with_an_already_issued_token_is_ignored(
         self, claim: Claim, token: int
     ) -> None:
         waits(claim, 10.0, issued=5)
@@ -46,7 +44,7 @@ class TestMessagesOfGrants:
         assert claim.grant is None
         assert not claim.must_poll
 
-    def test_a_later_answer_that_knows_of_fewer_tokens_makes_none_of_them_new(
+    def test_a_notification_stays_stale_after_a_response_with_a_lower_token(
         self, claim: Claim
     ) -> None:
         waits(claim, 10.0, issued=5)
@@ -54,40 +52,38 @@ class TestMessagesOfGrants:
         claim.notified(5, abandoned=False, now=12.0)
         assert claim.grant is None
 
-    def test_one_that_comes_when_the_server_may_have_given_the_lock_to_another_is_asked_about(
-        self, claim: Claim
-    ) -> None:
+    def test_a_notification_after_the_waiter_ttl_triggers_a_poll(self, claim: Claim) -> None:
         waits(claim, 10.0, issued=5)
         claim.notified(6, abandoned=False, now=10.0 + LEASE_SECONDS)
         assert claim.grant is None
         assert claim.must_poll
 
-    def test_one_that_overtakes_the_answer_counts_with_it(self, claim: Claim) -> None:
+    def test_an_early_notification_takes_effect_with_the_response(self, claim: Claim) -> None:
         claim.notified(6, abandoned=False, now=9.0)
         assert claim.grant is None
         waits(claim, 10.0, issued=5)
         assert claim.grant == (6, 10.0 + LEASE_SECONDS, False, True)
 
-    def test_one_that_overtakes_an_answer_that_knows_of_it_is_old(self, claim: Claim) -> None:
+    def test_an_early_notification_with_an_already_issued_token_is_ignored(
+        self, claim: Claim
+    ) -> None:
         claim.notified(6, abandoned=False, now=9.0)
         waits(claim, 10.0, issued=6)
         assert claim.grant is None
 
-    def test_none_changes_a_grant_that_is_there(self, claim: Claim) -> None:
+    def test_a_notification_does_not_replace_an_existing_grant(self, claim: Claim) -> None:
         claim.granted((6, 50.0, False, False))
         claim.notified(9, abandoned=True, now=12.0)
         assert claim.grant == (6, 50.0, False, False)
 
-    def test_a_waiter_counts_as_alive_for_its_ttl_at_most(self, claim: Claim) -> None:
+    def test_the_waiter_ttl_is_capped_for_a_long_lease(self, claim: Claim) -> None:
         vars(claim)["lease_seconds"] = 60.0
         waits(claim, 10.0, issued=5)
         assert claim.alive_until == 10.0 + MAX_WAITER_TTL_SECONDS
 
 
 class TestLeases:
-    def test_an_answer_to_the_latest_operation_sets_the_deadline_and_an_older_one_does_not(
-        self, hold: Hold
-    ) -> None:
+    def test_only_the_response_to_the_latest_operation_sets_the_deadline(self, hold: Hold) -> None:
         hold.extend(110.0, hold.operation)
         assert hold.deadline == 110.0
         before = hold.operation
@@ -96,12 +92,12 @@ class TestLeases:
         assert hold.deadline == 106.0
 
     @pytest.mark.parametrize(("lease_seconds", "believed"), [(5.0, 55.0), (90.0, 100.0)])
-    def test_until_the_server_has_answered_no_more_is_believed_than_before(
+    def test_an_unconfirmed_lease_change_never_extends_the_deadline(
         self, hold: Hold, lease_seconds: float, believed: float
     ) -> None:
         hold.change_lease(lease_seconds, now=50.0)
         assert hold.deadline == believed
-        assert hold.lasts_until == 100.0  # the server may not have heard of it
+        assert hold.lasts_until == 100.0  # the server may not have received the change
 
     def test_the_server_may_have_applied_a_longer_lease_without_a_response(
         self, hold: Hold
@@ -110,7 +106,7 @@ class TestLeases:
         hold.change_lease(5.0, now=51.0)
         assert hold.lasts_until == 651.0
 
-    def test_a_loss_is_told_once_and_stays(self, hold: Hold) -> None:
+    def test_a_loss_is_reported_once_and_is_permanent(self, hold: Hold) -> None:
         assert hold.happened(LeaseEvent.RENEWAL_FAILED) is True
         assert hold.happened(LeaseEvent.RENEWAL_FAILED) is False
         assert hold.state is LeaseState.UNKNOWN

@@ -1,4 +1,4 @@
-"""The table of a lease's states."""
+"""``LEASE_TRANSITIONS``, the state machine of a lease."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import itertools
 from fencedlock._core.leases import LEASE_TRANSITIONS, LeaseEvent, LeaseState
 
 
-def test_nothing_leaves_lost_and_only_a_refusal_leaves_released() -> None:
+def test_lost_and_released_are_final_unless_the_release_is_refused() -> None:
     leaving = {
         pair for pair in LEASE_TRANSITIONS if pair[0] in (LeaseState.LOST, LeaseState.RELEASED)
     }
@@ -19,7 +19,7 @@ def test_a_failed_renewal_never_loses_the_lease() -> None:
         assert LEASE_TRANSITIONS[state, LeaseEvent.RENEWAL_FAILED] is LeaseState.UNKNOWN
 
 
-def test_every_event_of_a_live_lease_is_decided() -> None:
+def test_a_live_lease_has_a_transition_for_every_event() -> None:
     live = itertools.product(
         (LeaseState.HELD, LeaseState.UNKNOWN), set(LeaseEvent) - {LeaseEvent.RELEASE_REFUSED}
     )

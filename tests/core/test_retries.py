@@ -1,4 +1,4 @@
-"""When a request that got no response is sent again, and which error the caller gets."""
+"""``Retries``: the backoff, when retries stop, and which error the caller gets."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_the_outage_counts_from_the_beginning_of_the_failed_call() -> None:
     assert retries.give_up_at == 1 + OUTAGE_SECONDS
 
 
-def test_the_error_of_a_request_without_time_is_dropped() -> None:
+def test_the_error_of_a_retry_cut_short_by_the_deadline_is_dropped() -> None:
     retries = Retries(1.0, OUTAGE_SECONDS)
     fail(retries, 0.0, "refused")
     fail(retries, 0.8, "loading")
@@ -61,7 +61,7 @@ def test_the_error_of_a_request_without_time_is_dropped() -> None:
     assert retries.take_error().args == ("loading",)
 
 
-def test_the_first_error_is_kept_however_little_time_it_had() -> None:
+def test_the_first_error_is_kept_even_with_a_very_short_timeout() -> None:
     retries = Retries(0.01, OUTAGE_SECONDS)
     fail(retries, 0.0, "refused")
     assert retries.take_error().args == ("refused",)

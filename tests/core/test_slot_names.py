@@ -1,4 +1,4 @@
-"""The names in the tokens of permits can't be confused with the names of locks."""
+"""The slot names in semaphore tokens can't collide with lock names."""
 
 import pytest
 

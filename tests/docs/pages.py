@@ -3,7 +3,7 @@
 - The Python blocks of a page are one program, in the order of the page.
 - A block whose ``:caption:`` is a file name is saved under that name before anything runs.
 - The ``bash`` blocks run after the program, in the same folder, except for :data:`NOT_RUN`.
-- A block with a ``:name:`` needs more than that. A test of its own runs it by that name.
+- A block with a ``:name:`` needs extra setup. A dedicated test runs the block by that name.
 
 The URLs in :class:`Addresses` are replaced with those of the test's servers. Nothing else is
 changed, and ``FENCEDLOCK_URL`` is not set, so each page has to configure its own client.
@@ -48,11 +48,11 @@ class Block(NamedTuple):
     file: str = ""
     """The name of the file that the reader should save it as, if any."""
     name: str = ""
-    """The name by which a test of its own finds it, if any."""
+    """The name by which a dedicated test finds the block, if any."""
 
 
 class Addresses(NamedTuple):
-    """What the test uses in place of the URLs that pages may connect to."""
+    """The URLs of the test's servers, which replace the URLs in the pages."""
 
     embedded: str
     redis: str

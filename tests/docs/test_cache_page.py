@@ -1,4 +1,4 @@
-"""The code of the page "Filling a cache once", while its lock server fails."""
+"""The ``get_or_fill`` recipe of ``docs/howto/cache.rst`` keeps working if the lock server fails."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def outage(request: pytest.FixtureRequest, recipe: Recipe) -> Iterator[Outage]:
 
 
 @pytest.mark.parametrize("was_used", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_requests_go_on_without_the_server_and_lock_again_when_it_is_back(
+def test_get_or_fill_works_during_an_outage_and_locks_again_afterwards(
     recipe: Recipe, outage: Outage, was_used: bool
 ) -> None:
     if was_used:
@@ -122,7 +122,7 @@ def test_requests_go_on_without_the_server_and_lock_again_when_it_is_back(
 
 
 @pytest.mark.slow
-def test_requests_in_the_queue_and_in_the_backlog_go_on(
+def test_an_outage_unblocks_waiters_in_the_queue_and_the_backlog(
     recipe: Recipe, outage: Outage, connect: Connect
 ) -> None:
     holder = connect(recipe.server.url, outage_timeout=2).Lock("cache/x")

@@ -13,7 +13,6 @@ import pytest
 from tests.docs.pages import (
     DOCS,
     POSTGRESQL_URL,
-    ROOT,
     Addresses,
     all_pages,
     blocks_of,
@@ -23,6 +22,7 @@ from tests.docs.pages import (
 )
 from tests.support.databases import DatabaseServer
 from tests.support.postgresql_servers import any_postgresql
+from tests.support.programs import ROOT
 
 DATABASES = {
     "docs/fencing/postgresql.rst": "postgresql",
@@ -75,7 +75,7 @@ def variables_for(kind: str, server: DatabaseServer, home: Path) -> dict[str, st
     ],
 )
 @pytest.mark.fencedlock("shop")
-def test_a_page_runs(
+def test_the_code_blocks_of_a_page_run(
     name: str,
     database_server: Callable[[str], DatabaseServer],
     own_server: Callable[..., Any],
@@ -98,13 +98,13 @@ def test_a_page_runs(
         # For programs that take no URL, such as Django.
         variables |= {"PGHOST": "127.0.0.1", "PGPORT": str(server.port), "PGUSER": "postgres"}
     output = run_page(page, tmp_path, addresses, variables)
-    # A line such as ``print(balance)  # prints: 70`` is a promise.
+    # A line such as ``print(balance)  # prints: 70`` states the expected output.
     for promised in re.findall(r"# prints: (.*)", program_of(page)):
         assert promised in output.splitlines(), output
 
 
 @pytest.mark.parametrize("name", [name_of(page) for page in all_pages()])
-def test_no_block_escapes_the_tests(name: str) -> None:
+def test_every_code_block_is_covered_by_a_test(name: str) -> None:
     page = ROOT / name
     tests = "".join(path.read_text("utf-8") for path in Path(__file__).parent.glob("test_*.py"))
     for block in blocks_of(page):

@@ -1,4 +1,4 @@
-"""The recipes for the command line that need more than one host."""
+"""The documented ``fencedlock run`` recipes that need more than one host."""
 
 from __future__ import annotations
 

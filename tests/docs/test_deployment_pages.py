@@ -1,4 +1,4 @@
-"""The programs, commands and manifests of the deployment pages, as they stand there.
+"""The programs, commands and manifests of the deployment pages work as written.
 
 No Kubernetes cluster is involved. The command of a manifest runs as a local process.
 """
@@ -66,7 +66,7 @@ def start(tmp_path: Path, url: str) -> Iterator[Start]:
 
 @pytest.fixture(params=["ordinary-process", "pid-1"])
 def container(request: pytest.FixtureRequest) -> list[str]:
-    """The words to put before a command, so that it has PID 1 as in a container, or none."""
+    """A command prefix that runs the command as PID 1, as in a container, or an empty prefix."""
     if request.param == "ordinary-process":
         return []
     unshare = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc"]
@@ -151,14 +151,18 @@ def test_the_cron_job_skips_a_second_run_and_releases_on_sigterm(
     assert_was_released(url, connect, "nightly-report")
 
 
-def test_sigterm_interrupts_a_job(start: Start, url: str, connect: Connect) -> None:
+def test_an_interruptible_job_exits_and_releases_on_sigterm(
+    start: Start, url: str, connect: Connect
+) -> None:
     program = start("python", "interruptible.py")
     program.expect("working")
     assert terminate(program) == TERMINATED
     assert_was_released(url, connect, "imports/catalog")
 
 
-def test_sigterm_lets_a_job_finish(start: Start, url: str, connect: Connect) -> None:
+def test_a_graceful_job_finishes_and_releases_on_sigterm(
+    start: Start, url: str, connect: Connect
+) -> None:
     program = start("python", "graceful.py")
     program.expect("job started")
     assert terminate(program) == 0
@@ -166,7 +170,7 @@ def test_sigterm_lets_a_job_finish(start: Start, url: str, connect: Connect) -> 
     assert_was_released(url, connect, "imports/catalog")
 
 
-def test_the_configuration_of_uwsgi(start: Start, tmp_path: Path) -> None:
+def test_the_uwsgi_configuration_serves_a_request(start: Start, tmp_path: Path) -> None:
     port = free_port()
     configuration = tmp_path / "uwsgi.ini"
     configuration.write_text(configuration.read_text().replace(":8000", f":{port}"))
@@ -193,7 +197,7 @@ def test_the_acl_command_creates_a_user_who_can_lock(
         pass
 
 
-def test_a_client_of_etcd3(start: Start, etcd_server: EtcdServer) -> None:
+def test_the_etcd3_client_example_acquires_a_lock(start: Start, etcd_server: EtcdServer) -> None:
     ready_client(etcd_server).close()  # skips the test if the package is missing
     code = named_block(PAGES / "etcd.rst", "etcd3-client")
     program = start("python", "-c", code.replace("2379", str(etcd_server.port)))

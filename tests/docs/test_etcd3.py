@@ -1,4 +1,4 @@
-"""The example that needs the package etcd3. ``tox run -e etcd3`` runs this test."""
+"""The fencing example that needs the etcd3 package. ``tox run -e etcd3`` runs this test."""
 
 from __future__ import annotations
 

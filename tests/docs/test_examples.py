@@ -81,7 +81,7 @@ def test_the_frozen_worker_saves_no_duplicate_number(run_example: Callable[..., 
     ]
 
 
-def test_the_workers_of_xdist_share_one_database(
+def test_xdist_workers_share_one_database(
     run_example: Callable[..., str], url: str, tmp_path: Path
 ) -> None:
     folder = tmp_path / "workers"
@@ -91,7 +91,7 @@ def test_the_workers_of_xdist_share_one_database(
 
 
 @pytest.mark.parametrize("block", ["run-django-orders", "pytest-django-orders"])
-def test_the_django_project_is_tested_beside_its_development_database(
+def test_the_django_tests_pass_without_using_the_development_database(
     block: str, run_example: Callable[..., str], own_server: Callable[..., Any]
 ) -> None:
     server = own_server(any_postgresql())
@@ -106,7 +106,7 @@ def test_the_django_project_is_tested_beside_its_development_database(
     assert "not currently accepting connections" not in (server.folder / "log").read_text()
 
 
-def test_the_fastapi_service_is_tested_beside_its_development_database(
+def test_the_fastapi_tests_pass_without_using_the_development_database(
     run_example: Callable[..., str], own_server: Callable[..., Any]
 ) -> None:
     server = own_server(any_postgresql())
@@ -126,7 +126,7 @@ def test_the_fastapi_service_is_tested_beside_its_development_database(
     assert "not currently accepting connections" not in (server.folder / "log").read_text()
 
 
-def test_the_tutorial_prints_what_it_shows(url: str, tmp_path: Path) -> None:
+def test_the_tutorial_prints_the_documented_output(url: str, tmp_path: Path) -> None:
     page = DOCS / "tutorial.rst"
     output = run_page(page, tmp_path, Addresses(embedded=url, redis="", etcd=""), {})
     shown = "".join(block.code for block in blocks_of(page) if block.language == "text")

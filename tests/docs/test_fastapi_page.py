@@ -1,4 +1,4 @@
-"""The service of ``docs/howto/fastapi.rst``, run as it stands there, by several uvicorns.
+"""The service of ``docs/howto/fastapi.rst`` works as written, in several uvicorn processes.
 
 ``FENCEDLOCK_REQUESTS=20000 pytest -s tests/docs/test_fastapi_page.py`` sends more requests, and
 shows their statuses.
@@ -35,14 +35,14 @@ REQUESTS = int(os.environ.get("FENCEDLOCK_REQUESTS", "500"))
 ORDERS = 5
 TTL_SECONDS = 2.0
 MAX_SECONDS = 30.0
-"""The limit of a request: 2 s for the lock, as long for the lock server, and a slow machine."""
+"""The request timeout: 2 s for the lock, 2 s for the lock server, and slack for a slow machine."""
 
 pytest.importorskip("fastapi", reason="fastapi is not installed")
 pytestmark = pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here")
 
 
 class Service:
-    """One uvicorn."""
+    """One uvicorn process."""
 
     def __init__(self, folder: Path, url: str) -> None:
         self.port = free_port()
@@ -53,7 +53,7 @@ class Service:
         self.process = subprocess.Popen(
             [
                 *(sys.executable, *arguments, "--port", str(self.port), "--log-level", "warning"),
-                # A connection that is closed while it is used again would fail a request.
+                # A request would fail if uvicorn closed an idle connection just as it is reused.
                 *("--timeout-keep-alive", "600"),
             ],
             cwd=folder,
@@ -103,7 +103,7 @@ def start(tmp_path: Path) -> Iterator[Callable[[str], Service]]:
 
 
 @pytest.mark.slow
-def test_statuses(
+def test_lock_errors_map_to_http_423_409_and_503(
     start: Callable[[str], Service],
     own_server: Callable[..., Any],
     connect: Connect,
@@ -126,7 +126,7 @@ def test_statuses(
 
 
 @pytest.mark.parametrize("kind", ["async def", "def"])
-def test_a_payment_that_is_written_is_not_refused(
+def test_a_payment_succeeds_if_the_lock_is_lost_after_the_fence_check(
     kind: str,
     own_server: Callable[..., Any],
     connect: Connect,
@@ -168,7 +168,7 @@ def test_a_payment_that_is_written_is_not_refused(
 
 @pytest.mark.slow
 @pytest.mark.timeout(max(300, REQUESTS))
-def test_no_payment_is_lost_whatever_happens_to_workers_and_lock_server(
+def test_no_payment_is_lost_when_workers_and_the_lock_server_fail(
     start: Callable[[str], Service], own_server: Callable[..., Any], tmp_path: Path
 ) -> None:
     server: LockServer = own_server(appendonly="yes")
@@ -191,7 +191,7 @@ def test_no_payment_is_lost_whatever_happens_to_workers_and_lock_server(
                 outcomes["killed"] += 1
                 unknown[order] += 1
                 return
-            if service is not services[1]:  # it is frozen for a while
+            if service is not services[1]:  # that service is frozen for a while
                 slowest = max(slowest, time.monotonic() - begun)
             outcomes[got.status_code] += 1
             assert got.status_code in (200, 409, 423, 503), got.text

@@ -16,18 +16,19 @@ pytestmark = pytest.mark.skipif(
 
 def glossary() -> list[str]:
     """Return the words of the glossary's terms. Only terms are indented by exactly three spaces."""
-    text = (ROOT / "docs" / "concepts" / "glossary.rst").read_text(encoding="utf-8")
+    pages = (ROOT / "docs/concepts/glossary.rst", ROOT / "docs/internal-terms.rst")
+    text = "".join(page.read_text(encoding="utf-8") for page in pages)
     terms = re.findall(r"^   (\w[\w -]*)$", text, re.MULTILINE)
     return [word.lower() for term in terms for word in re.split("[ -]", term)]
 
 
 def words_of(name: str) -> set[str]:
-    """The words of a name: of ``LockInfo`` and of ``lock_info``, lock and info."""
+    """Split an identifier into words: ``LockInfo`` and ``lock_info`` both give lock and info."""
     return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)}
 
 
 def names_of(tree: ast.AST) -> set[str]:
-    """What is defined: classes, functions, attributes and arguments."""
+    """Return the names of all classes, functions, attributes and arguments."""
     found = set()
     for node in ast.walk(tree):
         if isinstance(node, (ast.ClassDef, ast.FunctionDef)):
@@ -39,7 +40,7 @@ def names_of(tree: ast.AST) -> set[str]:
     return found
 
 
-def test_each_word_is_a_name_in_the_code() -> None:
+def test_every_glossary_word_appears_in_an_identifier() -> None:
     words = set()
     for file in (ROOT / "fencedlock").rglob("*.py"):
         for name in names_of(ast.parse(file.read_text(encoding="utf-8"))):
@@ -53,7 +54,7 @@ def test_each_word_is_a_name_in_the_code() -> None:
     assert [word for word in glossary() if word not in words] == []
 
 
-def test_each_thing_of_the_core_is_a_word() -> None:
+def test_core_class_names_use_only_glossary_or_plain_words() -> None:
     plain = {
         "blockable",
         "bound",
@@ -91,7 +92,7 @@ def test_each_thing_of_the_core_is_a_word() -> None:
         "format",
         "error",
     }
-    """Said of answers, steps and helpers, and meant as everybody means them."""
+    """Words in the names of responses, steps and helpers that have their ordinary meaning."""
     found = set()
     for file in (ROOT / "fencedlock" / "_core").glob("*.py"):
         for node in ast.parse(file.read_text(encoding="utf-8")).body:

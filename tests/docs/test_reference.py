@@ -144,7 +144,7 @@ def test_every_parameter_is_listed_under_args(module: str) -> None:
 
 
 @pytest.mark.parametrize("module", sorted(MODULES.keys() - {NEEDS_A_DJANGO_PROJECT}))
-def test_every_result_is_described(module: str) -> None:
+def test_every_return_value_is_documented(module: str) -> None:
     missing = [
         each.name
         for each in public_callables(module)

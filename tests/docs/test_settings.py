@@ -1,4 +1,4 @@
-"""The page of settings has every setting, variable and URL scheme of the code."""
+"""The settings page lists every setting, environment variable and URL scheme."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def table() -> dict[str, tuple[str, str]]:
     return {name: (variable.strip("`"), default) for name, variable, default in rows}
 
 
-def test_the_table_has_every_argument_and_no_other() -> None:
+def test_the_table_lists_exactly_the_arguments_of_configure() -> None:
     arguments = {*inspect.signature(fencedlock.configure).parameters, *Settings.__annotations__}
     assert table().keys() == arguments - {"settings"}
 
 
 @pytest.mark.parametrize("name", _SETTINGS)
-def test_the_table_has_the_variable_and_the_default(name: str) -> None:
+def test_the_table_lists_the_environment_variable_and_the_default(name: str) -> None:
     variable, documented = table()[name]
     assert variable == f"FENCEDLOCK_{name.upper()}"
     default = TOKEN_MEMORY_SECONDS if name == "token_memory" else _SETTINGS[name][0]
@@ -42,7 +42,7 @@ def test_the_table_has_the_variable_and_the_default(name: str) -> None:
         assert documented.split()[0].strip("`") == str(default)
 
 
-def test_the_pages_have_every_variable_and_no_other() -> None:
+def test_the_documented_environment_variables_match_the_code() -> None:
     in_code = {f"FENCEDLOCK_{name.upper()}" for name in _SETTINGS}
     for path in Path(fencedlock.__file__).parent.rglob("*.py"):
         in_code.update(VARIABLE.findall(path.read_text("utf-8")))
@@ -50,5 +50,5 @@ def test_the_pages_have_every_variable_and_no_other() -> None:
     assert set(VARIABLE.findall(pages)) == in_code
 
 
-def test_the_page_has_every_scheme() -> None:
+def test_the_page_lists_every_url_scheme() -> None:
     assert set(_SCHEMES) <= set(re.findall(r"``([\w+]+)://", PAGE.read_text("utf-8")))

@@ -1,4 +1,4 @@
-"""The response class of ``docs/howto/streams.rst``, in uvicorn, with clients that leave early.
+"""``ClosingResponse`` of ``docs/howto/streams.rst``, in uvicorn, with clients that disconnect.
 
 ``pytest -s tests/docs/test_streams_page.py`` shows how soon the permits are free.
 """
@@ -104,7 +104,7 @@ def port(lock_server: LockServer, tmp_path: Path) -> Iterator[int]:
 
 
 async def request(port: int, form: str, number: int) -> None:
-    """Read a short stream to its end, or leave an endless one before or after its first chunk."""
+    """Read a whole short stream, or abort an endless stream before or after its first chunk."""
     leaves = number % 2
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     count = 10**9 if leaves else 5
@@ -118,7 +118,7 @@ async def request(port: int, form: str, number: int) -> None:
 
 
 @pytest.mark.slow
-def test_streams_keep_to_their_limit_and_free_their_permits(
+def test_streams_respect_the_limit_and_release_their_permits(
     port: int, lock_server: LockServer, connect: Connect, tmp_path: Path
 ) -> None:
     client = connect(lock_server.url)

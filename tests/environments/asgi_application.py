@@ -1,4 +1,4 @@
-"""The service of test_interpreter_exit.py. Its lifespan closes the client, as the docs advise."""
+"""ASGI app for test_interpreter_exit.py. Its lifespan closes the client, as the docs advise."""
 
 from __future__ import annotations
 

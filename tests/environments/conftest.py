@@ -1,6 +1,6 @@
-"""Starts programs for these tests, which need whole processes.
+"""Fixtures that run test scenarios in subprocesses.
 
-They patch the standard library, fork in C, or end the process.
+The scenarios patch the standard library, fork from C or exit, so each needs its own process.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.servers import LockServer
 
 @pytest.fixture
 def command(tmp_path: Path) -> Iterator[Callable[..., Program]]:
-    """A function that starts programs, which end with the test."""
+    """A function that starts subprocesses, which are killed at the end of the test."""
     started: list[Program] = []
 
     def start(*words: str, **environment: str) -> Program:

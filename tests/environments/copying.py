@@ -1,4 +1,4 @@
-"""Programs that copy themselves with libc's fork(), so that no hook of Python is run.
+"""Scenarios that call libc's fork() directly, so that Python's fork hooks do not run.
 
 uWSGI forks its workers in this way.
 
@@ -38,10 +38,7 @@ _CLONE_NEWPID = 0x20000000
 
 
 class Copy:
-    """A copy of this process, made by ``fork``.
-
-    It runs ``body``, and then ends as an interpreter ends.
-    """
+    """A forked child process that runs ``body``, runs the exit handlers, and exits."""
 
     def __init__(self, body: Callable[[Copy], object], fork: Callable[[], int] = fork_in_c) -> None:
         self._ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -66,14 +63,14 @@ class Copy:
         return self._ours.recv(4096).decode()
 
     def end(self, what: str = "") -> None:
-        """Wait until the copy ends, and assert that it succeeded."""
+        """Wait for the child to exit, and assert that it succeeded."""
         status = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         assert status == 0, f"the copy ended with {status} {what}"
         self._ours.close()
 
 
 def finish(body: Callable[[], object]) -> None:
-    """Run ``body``, and end this process as an interpreter ends.
+    """Run ``body`` and the exit handlers, then exit this process.
 
     The exit status is 1 if ``body`` or an exit handler raises an exception.
     """
@@ -108,11 +105,11 @@ def count_up(lock: fencedlock.RLock, counter: Path, times: int = TIMES) -> None:
             counter.write_text(str(int(counter.read_text() or "0") + 1))
 
 
-# --- a client that was made before the copy, but not used
+# --- a client that was created before the fork, but not used
 
 
 def unused(url: str, name: str, counter: str, cls: str) -> None:
-    """Three copies and their original increase one counter together."""
+    """Three children and their parent increment one counter concurrently."""
     client = fencedlock.connect(url, ttl=30)
     lock, path = getattr(client, cls)(name), Path(counter)
     path.write_text("0")
@@ -134,7 +131,7 @@ def unused(url: str, name: str, counter: str, cls: str) -> None:
 
 
 def unused_generations(url: str, name: str) -> None:
-    """A copy of a copy is a client of its own too."""
+    """A grandchild also gets its own client ID, and is excluded by its parent's lock."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
 
@@ -165,10 +162,7 @@ def unused_generations(url: str, name: str) -> None:
 
 
 def used(url: str, name: str, counter: str) -> None:
-    """The connection, the heartbeat's thread and the places in queues belong to the original.
-
-    Each copy gets its own.
-    """
+    """Each child gets its own connection, heartbeat thread and places in queues."""
     client = fencedlock.connect(url, ttl=6)
     lock, path = client.FairLock(name), Path(counter)
     path.write_text("0")
@@ -181,7 +175,7 @@ def used(url: str, name: str, counter: str) -> None:
             before = handle_of(own).own_hold().deadline
             copy.hear()
             count_up(lock, path)
-            # The copy's own heartbeat has renewed the lease.
+            # The child's own heartbeat has renewed the lease.
             eventually(lambda: handle_of(own).own_hold().deadline > before)
         copy.say(client.id)
 
@@ -194,7 +188,7 @@ def used(url: str, name: str, counter: str) -> None:
         copy.end()
     assert len(ids) == 4, ids
     assert path.read_text() == str(4 * TIMES)
-    with lock:  # on the inherited connection, the server still answers only the original
+    with lock:  # the children have not disturbed the parent's connection
         assert client.inspect(name).token == int(lock.token)
 
 
@@ -232,11 +226,11 @@ def generations(url: str, name: str) -> None:
         locks[0].ensure_held()
 
 
-# --- a client that holds
+# --- a client that holds a lock
 
 
 class World:
-    """The objects that a copy inherits. Nothing else refers to them, so a copy can drop them."""
+    """The objects that a child inherits. Nothing else refers to them, so a child can drop them."""
 
     def __init__(self, url: str, name: str) -> None:
         self.name = name
@@ -245,7 +239,7 @@ class World:
         self.held = self.client.FairLock(name)
         self.other = self.client.RLock(f"{name}/other")
         self.looking = self.client.locks(name)
-        """An iteration that the original has begun and that a copy continues."""
+        """An iterator that the parent starts and a child continues."""
 
     def enter_other(self) -> None:
         with self.other, self.other as token:
@@ -292,7 +286,7 @@ class World:
         assert not pickle.loads(pickle.dumps(self.held))._is_owned()
 
     def wait(self) -> None:
-        assert not self.held.acquire(timeout=2)  # a copy has no connection yet
+        assert not self.held.acquire(timeout=2)  # the child has to connect first
         assert self.client.inspect(self.name).waiters == ()
 
     def wait_as_condition(self) -> None:
@@ -352,13 +346,14 @@ FIRST_ACTS: dict[str, Callable[[World], object]] = {
     "close": World.close,
     "drop": World.drop,
 }
-"""The first acts of a copy. In each of them, the copy has to notice that it is one."""
+"""The first calls that a child can make. Each call has to detect the fork."""
 
 
 def holding(url: str, name: str) -> None:
-    """The original holds a lock twice.
+    """The parent holds a lock reentrantly when it forks.
 
-    A copy is not an owner, whatever it does first, and its end takes nothing from the original.
+    The child does not own the lock, whichever call it makes first. The parent still holds the lock
+    after the child has exited.
     """
     world = World(url, name)
     with world.held as token, world.held:
@@ -380,7 +375,7 @@ def holding(url: str, name: str) -> None:
 
 
 def holding_and_forced(url: str, name: str) -> None:
-    """A copy can take the lock away from its original by force, and in no other way."""
+    """A child can take the lock away from its parent only with force_release()."""
     client = fencedlock.connect(url, ttl=1)
     lock = client.RLock(name)
     with lock as token:
@@ -396,10 +391,7 @@ def _force(client: fencedlock.Client, token: fencedlock.FencingToken) -> None:
 
 
 def looking(url: str, name: str) -> None:
-    """An iteration over many locks begins in the original, and continues in a copy.
-
-    There the next page has to be requested.
-    """
+    """The parent starts to iterate over locks(), and the child has to request the next page."""
     from fencedlock._backends.redis import backend
 
     backend._SCAN_COUNT = "1"
@@ -420,7 +412,7 @@ def looking(url: str, name: str) -> None:
 
 
 def mutexes(url: str, name: str) -> None:
-    """Another thread holds mutexes when the process is copied. They stay locked in the copy."""
+    """Another thread holds mutexes during the fork, so they stay locked in the child."""
     world = World(url, name)
     with world.other:
         pass
@@ -460,13 +452,13 @@ def mutexes(url: str, name: str) -> None:
     thread.join()
 
 
-# --- a client that waits
+# --- a client that waits for a lock
 
 
 def waiting(url: str, name: str) -> None:
-    """Another thread waits, with an open subscriber, when the process is copied.
+    """Another thread waits for the lock, with an open subscriber, during the fork.
 
-    The copy waits as a client of its own, and neither receives the messages to the other.
+    The child waits as a separate client, and neither process receives the other's notifications.
     """
     client, stranger = fencedlock.connect(url, ttl=30), fencedlock.connect(url, ttl=30)
     blocker, lock = stranger.RLock(name), client.FairLock(name)
@@ -537,11 +529,11 @@ class _notifications:  # noqa: N801 - a context manager
         delattr(self._state, self._method)
 
 
-# --- a copy that is made in a signal handler, in the middle of acquire
+# --- a fork in a signal handler, in the middle of acquire()
 
 
 def handler_after_the_grant(url: str, name: str, how: str) -> None:
-    """A handler forks when a grant has been received, and is not a hold yet."""
+    """A signal handler forks after the grant has arrived, but before the hold is created."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
     pids: list[int] = []
@@ -569,7 +561,7 @@ def handler_after_the_grant(url: str, name: str, how: str) -> None:
 
 
 def request_without_reset(url: str, name: str) -> None:
-    """A copy calls the backend of its original directly, which no public method does."""
+    """A child calls its parent's backend directly, which no public method does."""
     client = fencedlock.connect(url, ttl=30)
     backend = client._state.backend
     with client.RLock(name):
@@ -577,7 +569,7 @@ def request_without_reset(url: str, name: str) -> None:
 
 
 def orphan(url: str, name: str) -> None:
-    """A process forks while it waits. The test kills it, and the copy lives on."""
+    """A process forks while it waits. The test kills the parent, and the child keeps running."""
     client = fencedlock.connect(url, ttl=30)
     threading.Thread(target=client.FairLock(name).acquire, daemon=True).start()
     eventually(lambda: client.inspect(name).waiters)
@@ -586,13 +578,13 @@ def orphan(url: str, name: str) -> None:
     sys.stdin.readline()
 
 
-# --- a client of etcd, which can't be used in a copy once it was used
+# --- an etcd client, which a child can't use if the parent has used it
 
 
 def used_on_etcd(url: str, name: str) -> None:
-    """A copy that uses the client gets one clear error, at once, each time.
+    """Every request of the child immediately raises the same error, which mentions the fork.
 
-    The original continues to work, and the copy's end takes nothing from it.
+    The parent continues to work, and still holds its lock after the child has exited.
     """
     client = fencedlock.connect(url, ttl=30)
     lock, other = client.RLock(name), client.RLock(f"{name}/other")
@@ -641,9 +633,9 @@ def used_on_etcd(url: str, name: str) -> None:
 
 
 def used_by_another_on_etcd(url: str, name: str) -> None:
-    """All users of gRPC in a process share its state.
+    """The child also gets the error if the parent has used gRPC through the etcd3 package.
 
-    So a channel of the package etcd3, which is not ours, makes gRPC as useless in a copy.
+    All users of gRPC in a process share its state.
     """
     etcd3: Any = import_module("etcd3")
     host, _, port = url.removeprefix("etcd://").partition(":")
@@ -664,9 +656,9 @@ def used_by_another_on_etcd(url: str, name: str) -> None:
 
 
 def namespaces(url: str, name: str) -> None:
-    """Original and copy are both process 1 of a PID namespace.
+    """Parent and child are each process 1 of a PID namespace.
 
-    Only their memory tells them apart.
+    The fork can be detected only from their memory, not from their PIDs.
     """
     _in_new_namespace(lambda _: _original(url, name))
 
@@ -674,7 +666,7 @@ def namespaces(url: str, name: str) -> None:
 def _original(url: str, name: str) -> None:
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
-    holds = not url.startswith("etcd")  # a client of etcd can't be used in a copy once it was used
+    holds = not url.startswith("etcd")  # a child can't use an etcd client that its parent has used
     if holds:
         lock.acquire()
         # After unshare() no thread can be started.
@@ -704,7 +696,7 @@ def _in_new_namespace(body: Callable[[Copy], object]) -> None:
 
 
 def _unshare() -> None:
-    """Give the next child a new PID namespace. That of an earlier child has ended with it."""
+    """Give the next child a new PID namespace. An earlier child's namespace ended at its exit."""
     with Path("/proc/self/ns/pid").open("rb") as own:
         libc.setns(own.fileno(), _CLONE_NEWPID)  # without this, unshare() works only once
     if libc.unshare(_CLONE_NEWPID) != 0:

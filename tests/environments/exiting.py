@@ -1,4 +1,4 @@
-"""Programs that end: ``python -m tests.environments.exiting SCENARIO URL NAME ...``.
+"""Scenarios for interpreter exit: ``python -m tests.environments.exiting SCENARIO URL NAME ...``.
 
 Only the scenarios import fencedlock.
 """
@@ -23,9 +23,10 @@ PATIENCE_SECONDS = 30
 
 
 def handler(url: str, name: str, when: str) -> None:
-    """An exit handler takes a lock.
+    """An exit handler acquires a lock.
 
-    It is registered before the import of fencedlock or after it, or takes the first lock of all.
+    The handler is registered before or after the import of fencedlock, or it acquires the first
+    lock of the process.
     """
 
     def flush() -> None:
@@ -53,7 +54,7 @@ def handler(url: str, name: str, when: str) -> None:
 
 
 def frozen(url: str, name: str, clients: str) -> None:
-    """Several clients hold and wait when the program ends, and their server does not answer."""
+    """Several clients hold locks and wait for locks at exit, and the server does not respond."""
     import fencedlock
     from tests.support.waiting import eventually
 
@@ -74,7 +75,7 @@ def _keep(*_: object) -> None:
 
 
 def told(url: str, name: str) -> None:
-    """A lock is lost when the program ends, and ``on_lost`` takes a while."""
+    """The program exits while a slow ``on_lost`` callback is running."""
     import fencedlock
 
     began = threading.Event()
@@ -95,7 +96,7 @@ def told(url: str, name: str) -> None:
 
 
 def copied(url: str, name: str) -> None:
-    """A process is copied, whose client is closed and whose ``on_lost`` still runs."""
+    """The process forks after its client was closed, while ``on_lost`` is still running."""
     import fencedlock
     from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 

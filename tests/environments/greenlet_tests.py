@@ -1,4 +1,4 @@
-"""What locks promise to greenlets.
+"""Locks under gevent and eventlet.
 
 The files test_gevent.py and test_eventlet.py run these tests for their libraries.
 """
@@ -32,32 +32,32 @@ class GreenletTests:
     def finished(self, running: Program, server: LockServer, name: str) -> None:
         running.expect("done")
         running.end()
-        # The claim of an interrupted request is remembered until the request's time is over.
+        # The server remembers the claim of an interrupted request until the request's timeout.
         eventually(lambda: server.leftovers(name) == set())
 
-    def test_each_greenlet_is_an_owner(
+    def test_each_greenlet_is_a_separate_owner(
         self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("owners", socket_server.url, name), socket_server, name)
 
-    def test_the_check_of_idle_connections_disturbs_no_request(
+    def test_checking_idle_connections_does_not_disturb_requests(
         self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("watched", socket_server.url, name), socket_server, name)
 
-    def test_waiting_can_be_ended_from_outside(
+    def test_cancellation_timeout_and_kill_interrupt_acquire(
         self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("cancelled", socket_server.url, name), socket_server, name)
 
-    def test_a_hand_over_wakes_its_greenlet(
+    def test_a_hand_off_wakes_the_waiting_greenlet_without_polling(
         self, socket_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("handed_over", socket_server.url, name), socket_server, name)
 
     @pytest.mark.parametrize("scenario", ["frozen", "lost"])
     @pytest.mark.slow
-    def test_a_silent_server(
+    def test_timeouts_and_loss_detection_work_with_a_frozen_server(
         self,
         scenario: str,
         socket_family: str,
@@ -65,9 +65,9 @@ class GreenletTests:
         greenlets: Callable[..., Program],
         name: str,
     ) -> None:
-        """In ``frozen``, time limits are kept, and other greenlets run meanwhile.
+        """In ``frozen``, calls time out, and other greenlets run meanwhile.
 
-        In ``lost``, a holder learns that its lease has ended.
+        In ``lost``, a holder detects that its lease has expired.
         """
         server = own_server(any_kind_of(socket_family))
         running = greenlets(scenario, server.url, name)
@@ -88,29 +88,29 @@ class GreenletTests:
         running.expect("done")
         running.end()
 
-    def test_patched_after_the_import_there_is_one_clear_error(
+    def test_acquire_raises_if_monkey_patched_after_import(
         self, server: RedisServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("late", server.url, name), server, name)
 
     @pytest.mark.slow
-    def test_patched_after_the_first_use_there_is_the_same_error(
+    def test_acquire_raises_if_monkey_patched_after_first_use(
         self, server: RedisServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("late_and_used", server.url, name), server, name)
 
-    def test_patched_after_the_import_a_drop_in_gives_no_token_to_another_greenlet(
+    def test_a_drop_in_token_is_greenlet_local_if_patched_after_import(
         self, server: RedisServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("late_drop_in", server.url, name), server, name)
 
     @pytest.mark.slow
-    def test_a_greenlet_that_holds_nothing_can_not_release(
+    def test_release_by_another_greenlet_raises_not_owned_error(
         self, server: RedisServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         self.finished(greenlets("strangers", server.url, name), server, name)
 
-    def test_on_etcd_it_works_or_there_is_one_clear_error(
+    def test_etcd_locks_work_or_raise_configuration_error(
         self, etcd_server: LockServer, greenlets: Callable[..., Program], name: str
     ) -> None:
         running = greenlets("works_or_says_why", etcd_server.url, name)

@@ -1,4 +1,4 @@
-"""Programs of greenlets: ``python -m tests.environments.greenlets LIBRARY SCENARIO URL NAME``.
+"""Greenlet scenarios: ``python -m tests.environments.greenlets LIBRARY SCENARIO URL NAME``.
 
 LIBRARY is gevent or eventlet. The test reads what the program prints, and freezes and thaws the
 server.
@@ -65,7 +65,7 @@ class _Greenlets:
 
     @property
     def timeout(self) -> Any:
-        """The library's class of time limits."""
+        """The library's ``Timeout`` class."""
         return self._library.Timeout  # type: ignore[union-attr]
 
     @property
@@ -103,11 +103,11 @@ def ask_test(words: str) -> None:
     sys.stdin.readline()
 
 
-# --- owners, and time
+# --- ownership and timeouts
 
 
 def owners(url: str, name: str) -> None:
-    """Two greenlets are two owners, and several increase one counter together."""
+    """Each greenlet is a separate owner, and concurrent increments of a counter are not lost."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.FairLock(name)
 
@@ -136,7 +136,7 @@ def owners(url: str, name: str) -> None:
 
 
 def watched(url: str, name: str) -> None:
-    """Requests use the idle connections while the heartbeat checks whether they have ended."""
+    """Requests use the idle connections while the heartbeat checks them for disconnects."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
     is_done = False
@@ -156,7 +156,7 @@ def watched(url: str, name: str) -> None:
 
 
 def frozen(url: str, name: str) -> None:
-    """The server is silent. Time limits are kept, and other greenlets run meanwhile."""
+    """The server does not respond. Calls time out, and other greenlets run meanwhile."""
     client = fencedlock.connect(url, ttl=30, socket_timeout=1)
     lock = client.RLock(name)
     with lock:
@@ -192,7 +192,7 @@ def frozen(url: str, name: str) -> None:
 
 
 def silent_handshake(url: str, _name: str) -> None:
-    """A server accepts the connection and says nothing. Other greenlets run meanwhile."""
+    """A server accepts the connection but never responds. Other greenlets run meanwhile."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         scheme = url.partition(":")[0]
         address = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}"
@@ -206,7 +206,7 @@ def silent_handshake(url: str, _name: str) -> None:
 
 
 def cancelled(url: str, name: str) -> None:
-    """A Cancellation, the library's time limit and a kill end a wait, and leave no place behind."""
+    """A Cancellation, a Timeout and kill() each end a wait and remove the waiter from the queue."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.FairLock(name)
     limits: list[Any] = []
@@ -238,7 +238,7 @@ def cancelled(url: str, name: str) -> None:
 
 
 def lost(url: str, name: str) -> None:
-    """The server is silent for longer than the lease. The holder learns this by its own clock."""
+    """The server is frozen for longer than the TTL. The holder detects the loss by its clock."""
     told: list[str] = []
     client = fencedlock.connect(
         url, ttl=LEASE_SECONDS, on_lost=lambda lock, _: told.append(lock.name)
@@ -260,7 +260,7 @@ def lost(url: str, name: str) -> None:
 
 
 def strangers(url: str, name: str) -> None:
-    """A greenlet that releases a lock of another one gets an error, which names the holder."""
+    """A greenlet that releases another greenlet's lock gets NotOwnedError."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.FairLock(name)
     with lock:
@@ -271,9 +271,9 @@ def strangers(url: str, name: str) -> None:
 
 
 def works_or_says_why(url: str, name: str) -> None:
-    """The locks work, or raise one clear error at once.
+    """Locks either work or immediately raise a ConfigurationError that names the library.
 
-    No greenlet waits for ever, and none stops all others.
+    No greenlet hangs or blocks the other greenlets.
     """
     with green.timeout(PATIENCE_SECONDS):
         try:
@@ -330,7 +330,7 @@ def _events_of(client: fencedlock.Client, callback: str) -> Iterator[list[str]]:
 
 
 def handed_over(url: str, name: str) -> None:
-    """A waiter gets the lock by the message of the hand-over, and not by asking now and then."""
+    """A waiter is woken by the notification of the hand-off, not by polling."""
     logger, cuts = logging.getLogger("fencedlock"), _Cuts()
     logger.addHandler(cuts)
     logger.setLevel(logging.DEBUG)
@@ -342,7 +342,7 @@ def handed_over(url: str, name: str) -> None:
             events.append("got")
 
     callback, expected = "notify", ["notification", "got"]
-    if url.startswith("postgresql"):  # There, the message only tells the waiter to ask.
+    if url.startswith("postgresql"):  # The notification only makes the waiter request the lock.
         callback, expected = "request_poll", ["notification", "asked", "got"]
     with _events_of(second, callback) as events:
         for _ in range(10):
@@ -362,7 +362,7 @@ def handed_over(url: str, name: str) -> None:
 
 
 def late(url: str, name: str) -> None:
-    """Greenlets could not be told apart, so there is one clear error, and nothing is locked."""
+    """Greenlets can't be distinguished, so acquire() raises ConfigurationError."""
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
     green.patch()
@@ -375,19 +375,18 @@ def late_and_used(url: str, name: str) -> None:
     lock = client.RLock(name)
     with lock:
         pass
-    # eventlet disturbs threads that begin right now.
+    # Let the client's threads start before patching.
     while threads._starting or vars(threading)["_limbo"]:
         time.sleep(0.001)
     green.patch()
     _expect_refusals(client, lock)
     print("done", flush=True)
-    # This skips the end of the interpreter. Threads that began before the patch may disturb it, and
-    # that is not this library's fault.
+    # Skip the interpreter's shutdown, which can fail for reasons outside this library.
     os._exit(0)
 
 
 def late_drop_in(url: str, name: str) -> None:
-    """A drop-in keeps its token for each greenlet, as its original does."""
+    """A drop-in lock stores its token per greenlet, as redis-py's lock does."""
     green.patch()
     with redis.Redis.from_url(url) as server:
         lock = redis_py.Lock(server, name, timeout=30)

@@ -39,7 +39,7 @@ def main(url: str, name: str, configuration: str) -> None:
     run_there("lock.acquire()\nlock.ensure_held()")  # it does not release the lock
     assert not lock.acquire(False)
     interpreters.destroy(second)
-    with lock:  # the end of the interpreter has released it, as the end of a process does
+    with lock:  # destroying the interpreter has released the lock, as a process exit does
         lock.ensure_held()
     print("done", flush=True)
 

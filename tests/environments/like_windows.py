@@ -1,4 +1,4 @@
-"""Removes from this process what Python lacks on Windows. Import it before fencedlock."""
+"""Removes the APIs that Python lacks on Windows. Import this module before fencedlock."""
 
 from __future__ import annotations
 

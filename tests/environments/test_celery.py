@@ -1,4 +1,4 @@
-"""Celery's workers: their pools (processes, threads, greenlets), soft time limits and ends."""
+"""Locks in Celery workers: pools, soft time limits, shutdown and serialized errors."""
 
 from __future__ import annotations
 
@@ -109,10 +109,10 @@ def test_tasks_of_a_pool_exclude_each_other_on_etcd(
 
 
 @pytest.mark.slow
-def test_a_soft_time_limit_ends_a_wait_and_leaves_nothing_behind(
+def test_a_soft_time_limit_interrupts_acquire_and_removes_the_waiter(
     lock_server: LockServer, worker: Worker, connect: Connect, name: str, tmp_path: Path
 ) -> None:
-    """The exception comes while another client still holds the lock.
+    """SoftTimeLimitExceeded is raised while another client still holds the lock.
 
     The test sends the signal that Celery sends at the limit.
     """
@@ -126,17 +126,16 @@ def test_a_soft_time_limit_ends_a_wait_and_leaves_nothing_behind(
         assert notes(tmp_path)[1] == "SoftTimeLimitExceeded"
         eventually(lambda: holder.inspect(name).waiters == ())
     ended(running)
-    # The limit may have come while a request was under way. Then the end of its claim is remembered
-    # for a while.
+    # If the signal interrupted a request, the server keeps the claim's tombstone for a while.
     eventually(lambda: lock_server.leftovers(name) <= {":withdrawn"})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["the worker", "each child, after its task"])
-def test_what_children_hold_is_released_when_they_end(
+def test_prefork_children_release_their_locks_at_exit(
     how: str, lock_server: LockServer, worker: Worker, name: str, tmp_path: Path
 ) -> None:
-    """The locks are released long before their leases would have ended."""
+    """The locks are released long before their leases would have expired."""
     if how == "the worker":
         running = worker("prefork", lock_server.url, "keep", 1)
         eventually(lambda: notes(tmp_path), 60)
@@ -163,7 +162,7 @@ for name in fencedlock.errors.__all__:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("serializer", "lock"), [("json", None), ("pickle", "orders")])
-def test_the_caller_of_a_task_gets_the_class_and_message_of_its_error(
+def test_errors_keep_their_class_and_message_in_task_results(
     serializer: str, lock: str | None, server: RedisServer, worker: Worker, name: str
 ) -> None:
     url = server.url

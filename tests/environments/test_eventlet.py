@@ -1,10 +1,10 @@
-"""Greenlets of eventlet, which services of OpenStack use."""
+"""Locks under eventlet, which OpenStack services use."""
 
 import pytest
 
 from tests.environments.greenlet_tests import GreenletTests
 
 
-@pytest.mark.slow  # every day, the same tests run with gevent
+@pytest.mark.slow  # the default run has the same tests with gevent
 class TestEventlet(GreenletTests):
     library = "eventlet"

@@ -1,6 +1,6 @@
-"""A process is copied by a fork in C, for which no hook is called.
+"""Clients after a fork from C, which runs none of Python's fork hooks.
 
-The copy notices this, and becomes a client of its own.
+The child detects the fork, and becomes a separate client.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def finished(program: Program, server: LockServer, name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "Lock"])
-def test_copies_of_a_client_that_was_not_used_count_up_together(
+def test_children_that_inherit_an_unused_client_exclude_each_other(
     cls: str, lock_server: LockServer, program: Callable[..., Program], name: str, tmp_path: Path
 ) -> None:
     running = program("copying", "unused", lock_server.url, name, tmp_path / "counter", cls)
@@ -42,13 +42,13 @@ def test_copies_of_a_client_that_was_not_used_count_up_together(
 
 
 @pytest.mark.slow
-def test_copies_of_copies_of_a_client_that_was_not_used(
+def test_a_grandchild_that_inherits_an_unused_client_gets_a_new_id(
     lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "unused_generations", lock_server.url, name), lock_server, name)
 
 
-def test_copies_of_a_client_that_was_used_count_up_together(
+def test_children_that_inherit_a_used_client_exclude_each_other(
     socket_server: LockServer, program: Callable[..., Program], name: str, tmp_path: Path
 ) -> None:
     finished(
@@ -58,7 +58,7 @@ def test_copies_of_a_client_that_was_used_count_up_together(
     )
 
 
-def test_copies_of_copies_hold_for_themselves(
+def test_child_and_grandchild_own_only_the_locks_they_acquire(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     running = program("copying", "generations", socket_server.url, name)
@@ -71,37 +71,37 @@ def test_copies_of_copies_hold_for_themselves(
     ]
 
 
-def test_a_copy_of_a_holder_is_no_holder_whatever_it_does_first(
+def test_a_child_does_not_own_the_parents_lock_on_any_first_call(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "holding", socket_server.url, name), socket_server, name)
 
 
-def test_a_copy_may_force_its_original_s_lock(
+def test_a_child_can_force_release_the_parents_lock(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "holding_and_forced", socket_server.url, name), socket_server, name)
 
 
-def test_a_look_at_all_locks_goes_on_in_a_copy(
+def test_a_child_can_continue_the_parents_locks_iterator(
     server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "looking", server.url, name), server, name)
 
 
-def test_a_copy_does_not_wait_for_mutexes_of_threads_that_it_does_not_have(
+def test_a_child_does_not_block_on_mutexes_held_by_parent_threads(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "mutexes", socket_server.url, name), socket_server, name)
 
 
-def test_a_copy_of_a_process_that_waits_has_a_place_and_a_subscriber_of_its_own(
+def test_the_child_of_a_waiter_queues_and_subscribes_separately(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "waiting", socket_server.url, name), socket_server, name)
 
 
-def test_a_copy_never_uses_a_connection_of_its_original(
+def test_a_child_never_uses_the_parents_connection(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     running = program("copying", "request_without_reset", socket_server.url, name)
@@ -110,7 +110,7 @@ def test_a_copy_never_uses_a_connection_of_its_original(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fork", FORKS)
-def test_a_child_that_is_forked_after_a_grant_does_not_take_it(
+def test_a_child_forked_during_acquire_does_not_take_the_grant(
     fork: str, server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "handler_after_the_grant", server.url, name, fork), server, name)
@@ -131,14 +131,14 @@ def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
     assert not client.inspect(name).locked
 
 
-def test_a_copy_of_a_client_of_etcd_that_was_used_gets_one_clear_error(
+def test_a_used_etcd_client_raises_a_clear_error_in_the_child(
     etcd_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "used_on_etcd", etcd_server.url, name), etcd_server, name)
 
 
 @pytest.mark.slow
-def test_a_copy_with_the_same_process_id_is_noticed(
+def test_a_fork_is_detected_if_the_child_has_the_same_pid(
     lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     if not sys.platform.startswith("linux"):

@@ -1,4 +1,4 @@
-"""Greenlets of gevent, which some workers of gunicorn and Celery use."""
+"""Locks under gevent, which some gunicorn and Celery workers use."""
 
 from tests.environments.greenlet_tests import GreenletTests
 

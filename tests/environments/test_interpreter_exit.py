@@ -1,14 +1,9 @@
-"""The end of programs with exit handlers that lock, a silent server or dropped clients.
-
-A program may also be ended by a signal.
-"""
+"""Cleanup at interpreter exit: exit handlers, callbacks, unclosed clients and SIGTERM."""
 
 from __future__ import annotations
 
-import shutil
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -16,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from fencedlock._platform.process import IS_FREE_THREADED
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from tests.environments.exiting import KINDS
 from tests.support.fixture_types import Connect, NewServer
@@ -28,7 +22,7 @@ CLIENTS = 4
 
 
 @pytest.mark.parametrize("when", ["before the import", "after the import", "first lock"])
-def test_an_exit_handler_can_lock(
+def test_an_atexit_handler_can_acquire_a_lock(
     when: str, lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     running = program("exiting", "handler", lock_server.url, name, when)
@@ -39,7 +33,7 @@ def test_an_exit_handler_can_lock(
 
 
 @pytest.mark.slow
-def test_a_silent_server_delays_the_exit_once_and_not_once_for_each_client(
+def test_a_frozen_server_delays_exit_once_not_once_per_client(
     new_server: NewServer, program: Callable[..., Program], name: str
 ) -> None:
     server = new_server()
@@ -54,7 +48,7 @@ def test_a_silent_server_delays_the_exit_once_and_not_once_for_each_client(
     server.thaw()
 
 
-def test_a_program_ends_after_the_callbacks_that_have_begun(
+def test_exit_waits_for_a_running_on_lost_callback(
     lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     running = program("exiting", "told", lock_server.url, name)
@@ -63,7 +57,7 @@ def test_a_program_ends_after_the_callbacks_that_have_begun(
     running.end()
 
 
-def test_a_copy_does_not_wait_for_the_callbacks_of_its_original(
+def test_a_forked_child_does_not_wait_for_the_parents_callbacks(
     server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:
     running = program("exiting", "copied", server.url, name)
@@ -74,50 +68,38 @@ def test_a_copy_does_not_wait_for_the_callbacks_of_its_original(
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts open files in /proc")
 @pytest.mark.parametrize("kind", KINDS)
-def test_clients_that_are_dropped_leave_no_threads_and_no_files(
+def test_unclosed_clients_leak_no_threads_or_file_descriptors(
     kind: str, lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     running = program("exiting", "dropped", lock_server.url, name, kind)
     running.expect("done")
     running.end()
-    # A busy server may not have answered a waiter in time, and then remembers for a while that it
-    # has left.
+    # If a waiter's request timed out on a busy server, its tombstone remains for a while.
     eventually(lambda: lock_server.leftovers(name) == set())
 
 
-@pytest.fixture
-def slow_threads(tmp_path: Path) -> str:
-    """A shared library that delays the begin of each thread."""
-    compiler, library = shutil.which("cc") or shutil.which("gcc"), tmp_path / "slow_threads.so"
-    if compiler is None or not sys.platform.startswith("linux"):
-        pytest.skip("no C compiler on Linux: it makes the library that delays threads")
-    source = Path(__file__).with_name("slow_threads.c")
-    subprocess.run([compiler, "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-    return str(library)
+REPORT_AT_EXIT = """
+import atexit, sys
+atexit.register(lambda: print("waited", threads.interpreter_ends()))  # runs after our own handler
+import fencedlock
+from fencedlock._platform import threads
+lock = fencedlock.connect(sys.argv[1]).RLock(sys.argv[2])
+lock.acquire()
+"""
 
 
-@pytest.mark.skipif(IS_FREE_THREADED, reason="the scenario needs a build of Python with the GIL")
-def test_an_exit_waits_for_a_thread_that_has_not_begun(
-    slow_threads: str, server: RedisServer, command: Callable[..., Program], name: str
+def test_the_exit_handler_releases_locks_and_waits_for_starting_threads(
+    server: RedisServer, command: Callable[..., Program], name: str
 ) -> None:
-    """Debian's Python 3.11.2 frees the memory of a thread that has not begun.
-
-    The C library overwrites here what is freed, so that each use of it shows. The scenario is one
-    in which the release at exit opens a connection.
-    """
-    running = command(
-        *(sys.executable, "-m", "tests.environments.copying", "holding_and_forced"),
-        *(server.url, name),
-        LD_PRELOAD=slow_threads,
-        MALLOC_PERTURB_="165",
-    )
-    running.expect("done")
+    """``tests/runtime/test_background_threads.py`` tests the wait itself."""
+    running = command(sys.executable, "-c", REPORT_AT_EXIT, server.url, name)
+    running.expect("waited True")
     running.end()
     assert server.leftovers(name) == set()
 
 
 @pytest.mark.slow
-def test_a_service_that_closes_its_client_leaves_no_lock_to_a_request_that_did_not_end(
+def test_close_at_asgi_shutdown_releases_a_running_requests_lock(
     lock_server: LockServer, connect: Connect, command: Callable[..., Program], name: str
 ) -> None:
     pytest.importorskip("uvicorn")

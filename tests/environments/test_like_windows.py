@@ -1,4 +1,4 @@
-"""The package in a Python without the calls that Windows lacks. ``.ci/wine`` uses a real one."""
+"""fencedlock without the APIs that Windows lacks. ``.ci/wine`` tests a real Windows Python."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_threads_and_tasks_use_locks(backend: LockServer, name: str) -> None:
     assert first < second < third
 
 
-def test_a_name_is_listed_although_the_code_page_lacks_it(
+def test_ls_escapes_characters_that_the_code_page_lacks(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     with client.RLock(f"{name}/\u9501"):
@@ -65,7 +65,7 @@ def test_a_name_is_listed_although_the_code_page_lacks_it(
 
 
 @pytest.mark.parametrize(("words", "status"), [("run x -- true", 125), ("demo", 2)])
-def test_a_command_that_needs_signals_names_the_alternative(words: str, status: int) -> None:
+def test_run_and_demo_fail_and_suggest_wsl(words: str, status: int) -> None:
     result = like_windows(COMMAND, *words.split())
 
     assert result.returncode == status

@@ -1,4 +1,4 @@
-"""A worker shares its parent's locks, or gets an error that names the remedy."""
+"""Process pool workers inherit the settings of configure(), or get an error that names the fix."""
 
 from __future__ import annotations
 
@@ -240,7 +240,9 @@ def test_settings_that_cannot_be_inherited_raise_an_error(arguments: str, script
 
 @without_fork
 @pytest.mark.parametrize("arguments", list(OBSTACLES)[:2])
-def test_any_settings_work_at_module_level(method: str, arguments: str, script: Script) -> None:
+def test_uninheritable_settings_work_if_configured_at_module_level(
+    method: str, arguments: str, script: Script
+) -> None:
     at_import = f"import redis; fencedlock.configure({arguments}, namespace='shop')"
     assert script.run(method, "contend()", at_import=at_import) == "busy"
 
@@ -266,7 +268,9 @@ def test_configure_warns_about_running_workers(method: str, script: Script) -> N
 
 
 @every_method
-def test_a_worker_that_started_too_early_names_the_remedy(method: str, script: Script) -> None:
+def test_a_worker_started_before_configure_raises_a_helpful_error(
+    method: str, script: Script
+) -> None:
     del script.variables["FENCEDLOCK_URL"]
     assert "before the parent starts its workers" in script.run(method, CONFIGURED_TOO_LATE)
 
@@ -301,7 +305,7 @@ def test_per_worker_gives_each_worker_its_own_locks(method: str, script: Script)
 
 
 @every_method
-def test_a_task_that_is_passed_a_memory_lock_raises_the_error(method: str, script: Script) -> None:
+def test_a_memory_lock_passed_to_a_worker_raises_on_use(method: str, script: Script) -> None:
     main = """
         use_memory()
         with ProcessPoolExecutor(1, context) as pool:

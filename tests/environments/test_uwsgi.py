@@ -1,6 +1,7 @@
-"""A real uWSGI with default options.
+"""Locks in the workers of a real uWSGI with default options.
 
-It forks its workers in C after it has imported the application, and runs none of Python's hooks.
+uWSGI forks its workers from C after it has imported the application, and runs none of Python's fork
+hooks.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ TIMES = 40
 
 
 def find_uwsgi() -> str:
-    """Return the path of the program, or skip the test, with the reason, if there is none."""
+    """Return the path of uwsgi. Skip the test if uWSGI is missing or does not start."""
     found = Path(sys.prefix, "bin", "uwsgi")
     if not found.exists():
         pytest.skip(
@@ -41,7 +42,7 @@ def find_uwsgi() -> str:
 
 
 def ask(port: int, path: str) -> Any:
-    """Return the answer of the application, once it serves."""
+    """Return the application's response, retrying until uWSGI has started."""
 
     def answer() -> Any:
         try:
@@ -55,7 +56,7 @@ def ask(port: int, path: str) -> Any:
 
 
 @pytest.mark.slow
-def test_workers_of_uwsgi_are_clients_of_their_own(
+def test_uwsgi_workers_exclude_each_other_and_release_at_exit(
     lock_server: LockServer, command: Callable[..., Program], name: str, tmp_path: Path
 ) -> None:
     counter, meeting = tmp_path / "counter", tmp_path / "meeting"
@@ -109,5 +110,5 @@ def test_workers_of_uwsgi_are_clients_of_their_own(
     assert holder["held"]
     running.process.send_signal(signal.SIGTERM)
     running.process.wait(60)
-    # A worker that ends releases what it holds, long before the lease ends.
+    # A worker releases its locks when it exits, long before the lease expires.
     eventually(lambda: lock_server.leftovers(name) == set())

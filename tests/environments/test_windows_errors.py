@@ -1,4 +1,4 @@
-"""What does not work on Windows says so, and names the alternative."""
+"""Commands and URLs that Windows does not support fail with an error that names an alternative."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows: 
     ],
     ids=["run", "demo", "own server", "socket"],  # An id that names one of the schemes is skipped.
 )
-def test_a_command_names_the_alternative(words: str, status: int, alternative: str) -> None:
+def test_an_unsupported_command_or_url_suggests_an_alternative(
+    words: str, status: int, alternative: str
+) -> None:
     command = [sys.executable, "-m", "fencedlock", *words.split()]
     result = subprocess.run(command, capture_output=True, text=True)
 

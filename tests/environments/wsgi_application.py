@@ -1,6 +1,6 @@
-"""The application of test_uwsgi.py.
+"""WSGI app for test_uwsgi.py.
 
-It makes its client before uWSGI forks the workers. On Redis it also uses the client before.
+The client is created before uWSGI forks the workers. On Redis, it is also used before the fork.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ counter, meeting = Path(os.environ["COUNTER"]), Path(os.environ["MEETING"])
 if os.environ["LOCK_URL"].startswith("redis"):
     with lock:
         pass
-    settle()  # a thread that runs while uWSGI forks would keep the GIL of the workers for ever
+    settle()  # avoids a hang of CPython in the workers
 
 
 def count(times: int) -> dict[str, Any]:
@@ -39,7 +39,7 @@ def count(times: int) -> dict[str, Any]:
 
 
 def application(environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
-    """Answer ``/count/TIMES``, and ``/hold``, which takes the lock and keeps it."""
+    """Serve ``/count/TIMES``, and ``/hold``, which acquires the lock and never releases it."""
     try:
         what, _, times = environ["PATH_INFO"].strip("/").partition("/")
         said = count(int(times)) if what == "count" else {"held": lock.acquire(timeout=30)}

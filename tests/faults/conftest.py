@@ -1,5 +1,6 @@
-"""Makes runs for tests. Each has a folder of its own, and registers in SQLite and in the PostgreSQL
-of this worker.
+"""The ``run`` fixture, which performs fault injection runs.
+
+Each run has its own folder, and registers in SQLite and in this worker's PostgreSQL server.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.tools.faults.targets import TARGETS
 
 @pytest.fixture
 def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[..., Report]]:
-    """Lets nemeses loose on servers of a kind for some seconds, and returns the report."""
+    """A function that injects faults into one kind of server, and returns the run's report."""
     with ExitStack() as stack:
 
         def last(

@@ -1,4 +1,4 @@
-"""A busy fleet goes through a deploy, a rollback, an empty restart and other faults, unattended."""
+"""A busy fleet recovers from deploys, rollbacks and server faults without manual steps."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FULL_SECONDS = 5
 
 
 class Version(NamedTuple):
-    """The arguments in one release of the service."""
+    """The lock arguments in one version of the service."""
 
     limit: int
     ttl: float
@@ -37,7 +37,7 @@ NEW = Version(limit=6, ttl=15)
 
 
 class Room:
-    """What the name protects. It records who was inside together."""
+    """The resource that the lock protects. It records which roles used it concurrently."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
@@ -58,7 +58,7 @@ class Room:
                 self._inside.remove(role)
 
     def most(self) -> int:
-        """Return the most visitors at once. Readers without a writer count as one."""
+        """Return the peak number of visitors. Readers without a writer count as one."""
         with self._mutex:
             return max(
                 (1 if set(each) == {"read"} else len(each) for each in self._seen), default=0
@@ -70,7 +70,7 @@ class Room:
 
 
 class Instance:
-    """One instance of the service: a client, with threads and a task that never rest."""
+    """One instance of the service: a client, with threads and a task that acquire in a loop."""
 
     def __init__(self, url: str, primitive: str, version: Version, room: Room) -> None:
         self._client = fencedlock.connect(url, ttl=version.ttl)
@@ -101,7 +101,7 @@ class Instance:
 
         while not self._is_stopping:
             if role == "lead":
-                lock.run(work)  # no error of the server may come out of it
+                lock.run(work)  # must not raise server errors
             else:
                 with suppress(fencedlock.BackendError, fencedlock.LockLostError), lock:
                     work()
@@ -124,7 +124,7 @@ class Instance:
             await asyncio.sleep(WORK_SECONDS / 10)
 
     def wait_for_progress(self) -> None:
-        """Wait until each worker has entered twice more, so once by a new grant."""
+        """Wait until each worker has entered twice more, so at least once with a new grant."""
         before = self._room.visits.copy()
 
         def has_progressed() -> bool:
@@ -182,7 +182,9 @@ class Fleet:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("primitive", ["Semaphore", "RWLock", "Election"])
-def test_a_fleet_needs_no_manual_step(primitive: str, own_server: NewRedis) -> None:
+def test_a_fleet_survives_deploys_data_loss_and_a_full_server(
+    primitive: str, own_server: NewRedis
+) -> None:
     server = own_server()
     with closing(Fleet(server.url, primitive)) as fleet:
         fleet.deploy_and_roll_back()
@@ -200,7 +202,7 @@ def test_a_fleet_needs_no_manual_step(primitive: str, own_server: NewRedis) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgresql18", "pgbouncer"])
 @pytest.mark.parametrize("primitive", ["RLock", "FairLock", "Election"])
-def test_a_fleet_on_postgresql_needs_no_manual_step(
+def test_a_fleet_on_postgresql_survives_deploys_a_crash_and_data_loss(
     primitive: str, kind: str, own_server: Callable[..., Any]
 ) -> None:
     server = own_server(kind)

@@ -1,5 +1,6 @@
-"""Tests of the rules. Each rule is compared with a slow definition of it, and has to find a
-violation.
+"""The history checker's rules detect violations, and agree with their reference implementations.
+
+Each ``tells_<rule>`` function builds a history that violates only that rule.
 """
 
 from __future__ import annotations
@@ -227,7 +228,7 @@ def test_a_rule_finds_its_violation(tell: Callable[[Story], None]) -> None:
     assert tell.__name__.startswith(f"tells_{found.replace(' ', '_').replace('-', '_')}")
 
 
-def test_each_rule_has_a_violation() -> None:
+def test_every_rule_has_an_example_violation() -> None:
     told = [name.removeprefix("tells_") for name in globals() if name.startswith("tells_")]
     assert all(
         any(name.startswith(rule.replace(" ", "_").replace("-", "_")) for name in told)
@@ -258,7 +259,7 @@ def test_only_a_server_that_forgets_a_forced_release_excuses_a_renewal() -> None
         assert ("renewals" not in broken(story.history())) is excused
 
 
-def test_a_holder_that_is_told_in_time_may_keep_its_lost_lock() -> None:
+def test_a_holder_notified_of_a_loss_in_time_may_release_late() -> None:
     story = Story()
     tells_forced_releases(story)
     story.tell(8, "a/0", NOTE, "lost")
@@ -306,7 +307,7 @@ def test_a_fault_excuses_an_overlap_only_between_the_two_grants() -> None:
         assert ("exclusion" not in broken(story.history())) is excused
 
 
-def test_a_wipe_excuses_a_hold_whose_owner_heard_late_of_its_grant() -> None:
+def test_a_wipe_excuses_an_overlap_with_a_grant_that_arrived_late() -> None:
     for begun, healed, excused in [(2.5, 3, True), (0.2, 0.5, False)]:
         story = Story()
         late = story.acquire("a/0", 1, 6, token=7, deadline=9)
@@ -318,7 +319,7 @@ def test_a_wipe_excuses_a_hold_whose_owner_heard_late_of_its_grant() -> None:
 
 
 @pytest.mark.parametrize(("at", "excused"), [(2.001, True), (0.5, False), (3.5, False)])
-def test_a_fault_during_a_batch_excuses_its_remaining_turns(at: float, excused: bool) -> None:
+def test_a_fault_during_a_batch_excuses_its_remaining_holds(at: float, excused: bool) -> None:
     story = Story()
     claim = story.acquire("a/0", 1, 2, token=7)
     other = story.acquire("b/0", 2.0015, 2.002, token=30)
@@ -331,7 +332,7 @@ def test_a_fault_during_a_batch_excuses_its_remaining_turns(at: float, excused: 
     assert broken(story.history()) == (set() if excused else {"exclusion", "rising tokens"})
 
 
-def test_on_lost_may_come_when_its_owner_holds_the_lock_again() -> None:
+def test_on_lost_may_be_called_after_the_owner_has_reacquired() -> None:
     story = Story()
     claim = story.acquire("a/0", 1, 2, token=7, deadline=5)
     story.release("a/0", 3, 4, claim, deadline=5, lost=True)
@@ -344,7 +345,7 @@ def test_on_lost_may_come_when_its_owner_holds_the_lock_again() -> None:
     assert [hold.told_at for hold in history.holds] == [4.5, float("inf")]
 
 
-def test_on_lost_may_come_before_acquire_has_returned() -> None:
+def test_on_lost_may_be_called_before_acquire_returns() -> None:
     story = Story()
     story.tell(1, "a/0", INVOKE, "acquire", timeout=None, fair=True)
     story.tell(1.5, "a/0", NOTE, "lost", reason="its lease ended", claim="x")
@@ -360,7 +361,7 @@ def test_on_lost_may_come_before_acquire_has_returned() -> None:
     ("killed", "wiped", "excused"),
     [(True, True, True), (True, False, False), (False, True, False)],
 )
-def test_a_token_may_fall_if_nobody_is_left_who_knows_the_higher_one(
+def test_a_token_may_decrease_after_a_wipe_if_the_last_holder_was_killed(
     killed: bool, wiped: bool, excused: bool
 ) -> None:
     story = Story()
@@ -373,7 +374,7 @@ def test_a_token_may_fall_if_nobody_is_left_who_knows_the_higher_one(
     assert ("rising tokens" not in broken(story.history())) is excused
 
 
-def test_a_waiter_whose_grant_was_ended_by_force_may_be_overtaken() -> None:
+def test_a_waiter_whose_grant_was_force_released_may_be_overtaken() -> None:
     for who, excused in [("b/0", True), ("c/0", False)]:
         story = Story()
         tells_fairness(story)
@@ -382,7 +383,7 @@ def test_a_waiter_whose_grant_was_ended_by_force_may_be_overtaken() -> None:
         assert ("fairness" not in broken(story.history())) is excused
 
 
-def test_a_waiter_that_a_fault_hit_may_be_overtaken() -> None:
+def test_a_waiter_affected_by_a_fault_may_be_overtaken() -> None:
     for target, excused in [("b", True), ("c", False), ("*", True)]:
         story = Story()
         tells_fairness(story)
@@ -420,7 +421,7 @@ def test_only_a_later_crash_may_undo_a_release(name: str, begun: float, excused:
     assert ("counts" not in broken(story.history(), bounds)) is excused
 
 
-def test_a_copy_comes_in_time_again_only_after_a_step_of_the_server_s_clock() -> None:
+def test_a_recent_server_clock_step_may_revive_a_released_hold() -> None:
     for name, healed, excused in [
         ("step-server-clock", 4, True),
         ("step-server-clock", -60, False),
@@ -431,12 +432,12 @@ def test_a_copy_comes_in_time_again_only_after_a_step_of_the_server_s_clock() ->
         story.fault(name, -61, healed, "*")
         assert ("counts" not in broken(story.history())) is excused
     story = Story()
-    tells_counts(story)  # of a hold that goes on
+    tells_counts(story)  # this hold has not been released yet
     story.fault("step-server-clock", 2, 3, "*")
     assert "counts" in broken(story.history())
 
 
-def test_a_frozen_contender_may_be_late() -> None:
+def test_a_frozen_contender_may_exceed_its_timeout() -> None:
     for name, healed, excused in [
         ("freeze-client", 8, True),
         ("freeze-client", 2.1, False),
@@ -448,7 +449,7 @@ def test_a_frozen_contender_may_be_late() -> None:
         assert ("timeouts" not in broken(story.history())) is excused
 
 
-def test_a_killed_contender_holds_until_it_was_last_heard_of() -> None:
+def test_the_hold_of_a_killed_contender_ends_without_a_release() -> None:
     story = Story()
     story.acquire("a.1/0", 1, 2, token=7)
     story.tell(3, "a.1/0", NOTE, "held", asked_at=2.5, deadline=12.0)
@@ -456,11 +457,11 @@ def test_a_killed_contender_holds_until_it_was_last_heard_of() -> None:
     assert not broken(story.history())
 
 
-# --- the slow definitions of the rules
+# --- comparison with the slow reference implementations
 
 
 def random_history(rng: random.Random) -> History:
-    """Return a history as a few contenders might write it down, right or wrong."""
+    """Return a random history of a few contenders, which may contain violations."""
     story = Story()
     names = iter(range(1000))
     claims: list[str] = []
@@ -522,7 +523,7 @@ def count(rule: Callable[[History, Bounds], Any], history: History) -> int:
 @pytest.mark.slow
 @settings(max_examples=examples(400), deadline=None)
 @given(st.randoms(use_true_random=False))
-def test_the_rules_find_what_their_slow_definitions_find(rng: random.Random) -> None:
+def test_the_rules_agree_with_their_reference_implementations(rng: random.Random) -> None:
     history = random_history(rng)
     assert count(rules.unique_tokens, history) == slow_unique(history)
     assert count(rules.rising_tokens, history) == slow_rising(history)
@@ -538,7 +539,7 @@ def test_the_rules_find_what_their_slow_definitions_find(rng: random.Random) -> 
 
 @settings(max_examples=examples(400), deadline=None)
 @given(st.randoms(use_true_random=False))
-def test_a_chain_of_writes_is_accepted_if_and_only_if_some_order_explains_it(
+def test_read_modify_write_accepts_exactly_the_serializable_histories(
     rng: random.Random,
 ) -> None:
     story = Story()
@@ -567,7 +568,9 @@ def test_a_chain_of_writes_is_accepted_if_and_only_if_some_order_explains_it(
     st.integers(0, 9),
     st.integers(0, 5),
 )
-def test_windows_meet(windows: list[tuple[int, int]], begun: int, length: int) -> None:
+def test_fault_windows_detect_overlapping_intervals(
+    windows: list[tuple[int, int]], begun: int, length: int
+) -> None:
     faults = [
         Fault("x", at, frozenset("*"), breaks_exclusion=True, healed=at + lasts)
         for at, lasts in windows
@@ -577,7 +580,7 @@ def test_windows_meet(windows: list[tuple[int, int]], begun: int, length: int) -
 
 
 @pytest.mark.slow
-def test_a_hundred_thousand_events_are_judged_in_time() -> None:
+def test_a_history_of_100000_events_is_checked_quickly() -> None:
     """The bound is generous because machines differ. A rule in O(n²) would take minutes."""
     story = Story()
     at = 0.0

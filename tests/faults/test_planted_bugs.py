@@ -1,6 +1,6 @@
-"""Bugs that somebody might make are caught by the rules that they break.
+"""Fault injection detects bugs that are deliberately planted in the library.
 
-The simulation plants the other ones (``tests/simulation/test_simulation.py``).
+``tests/simulation/test_simulation.py`` covers the planted bugs that can be simulated.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.support.servers import any_redis_server
 from tests.tools.faults.plants import OF_ONE_SERVER, PLANTS
 from tests.tools.faults.run import Report
 
-MAX_TRIES = 30  # the first ones suffice but on a busy machine
+MAX_TRIES = 30  # only a busy machine needs more than a few
 SECONDS = 5.0
 SHORTER_SECONDS = 3.0
 LONGER_SECONDS = 20.0
@@ -69,7 +69,7 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     ],
     ids=["every hold is lost", "every request fails"],
 )
-def test_a_bug_that_breaks_the_locks_of_the_run_itself_is_reported(
+def test_a_bug_that_breaks_every_lock_is_reported_as_failed_recovery(
     sql: tuple[str, str], run: Callable[..., Report], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The probes and the bystanders use the same server as the contenders."""

@@ -1,4 +1,4 @@
-"""Shared locks against a model, with planted bugs, and in processes that are killed and frozen.
+"""Semaphore and RWLock match a model, and permit limits hold if processes are killed or frozen.
 
 With ``FENCEDLOCK_GRANTS=100000`` the processes run for longer.
 """
@@ -56,7 +56,7 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
     holds: list[Hold] = []
     queue: list[Any] = []
     found: dict[Claim, list[Hold]] = {}
-    """The holds that each claim has found when it arrived."""
+    """The holds that existed when each claim arrived."""
 
     def has_room(claim: Any, others: list[Hold]) -> bool:
         together = [hold.permits for hold in others if hold in holds] + [
@@ -108,7 +108,7 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
 
 
 @pytest.mark.parametrize("kind", PERMITS)
-def test_a_shared_lock_does_what_its_model_does(
+def test_a_shared_lock_matches_its_model(
     kind: str, backend: LockServer, connect: Connect, name: str
 ) -> None:
     compare_with_model(connect(backend.url), name, kind, examples(300))
@@ -231,7 +231,7 @@ def test_four_services_share_20_connections(
         counts.append(watcher.execute(asked).fetchone()[0])
         return bool(counts[-1] >= 20)
 
-    client = connect(server.url, ttl=3, lock_delay=1)  # for PostgreSQL to notice a death
+    client = connect(server.url, ttl=3, lock_delay=1)  # so PostgreSQL notices a killed client
     work = partial(shared_locks.serve_queries, client.Semaphore(name, 20), database)
     with psycopg.connect(**database, autocommit=True) as watcher, processes(4, work) as send:
         for _ in range(4):

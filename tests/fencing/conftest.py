@@ -1,4 +1,4 @@
-"""Databases for the tests of fences."""
+"""Database and store fixtures for the fence tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A counter in each kind of store."""
+"""A fenced read-modify-write counter for each kind of data store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The account and its history as models of SQLAlchemy's ORM."""
+"""SQLAlchemy ORM models for the accounts and history tables."""
 
 from __future__ import annotations
 

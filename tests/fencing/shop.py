@@ -1,4 +1,4 @@
-"""What the tests of PostgreSQLLockFence share: a protected number, and faults to plant."""
+"""Helpers for the PostgreSQLLockFence tests: a protected counter and SQL fault injection."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _numbers = itertools.count(1)
 
 
 class Shop:
-    """A lock that is held, a number that it protects, and a second client that wants the lock."""
+    """A held lock, the counter that it protects, and a second client that competes for the lock."""
 
     def __init__(self, url: str, level: str) -> None:
         self.url = url

@@ -1,4 +1,4 @@
-"""The worker of the counting experiment. It has its own module, so that it starts quickly."""
+"""The worker process of the lost-update tests, in a separate module so that it starts quickly."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ COMMITS = 60
 
 
 def count_with_stalls(url: str, level: str, table: str, is_fenced: bool, start: Barrier) -> None:
-    """Read a number and write it plus one, with pauses that outlast the lease."""
+    """Read and increment a counter repeatedly, with random pauses that outlast the lease."""
     import psycopg
 
     def stall() -> None:

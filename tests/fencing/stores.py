@@ -1,4 +1,4 @@
-"""An account in each kind of store. An update begins, checks, reads, writes and commits."""
+"""Store adapters that run the same fenced account update through each SQL driver and ORM."""
 
 from __future__ import annotations
 
@@ -63,11 +63,11 @@ class Store(ABC):
 
     def begin(self) -> None:
         if self.begin_locks:
-            self.run("BEGIN IMMEDIATE")  # in other stores the first statement begins
+            self.run("BEGIN IMMEDIATE")  # Other stores begin a transaction implicitly.
 
     @abstractmethod
     def create(self) -> None:
-        """Create the table of fences, and commit."""
+        """Create the fence table, and commit."""
 
     @abstractmethod
     def check(self, token: FencingToken) -> None: ...
@@ -92,7 +92,7 @@ class Store(ABC):
     @abstractmethod
     def close(self) -> None: ...
 
-    # This does nothing for stores in which autocommit is on unless a transaction is begun
+    # A no-op for stores that already use autocommit outside an explicit transaction.
     def turn_autocommit_on(self) -> None:  # noqa: B027
         pass
 
@@ -106,7 +106,7 @@ class Store(ABC):
 
 
 class DBAPIStore(Store):
-    """A store that uses a driver of PEP 249."""
+    """A store that uses a DB-API (PEP 249) driver."""
 
     def __init__(self, database: Database) -> None:
         super().__init__(database)
@@ -332,7 +332,7 @@ def sqlalchemy_url(kind: str, database: Database, driver: str) -> Any:
 
 
 class SQLAlchemy(Store):
-    """A store that uses a Session of SQLAlchemy, with ORM objects."""
+    """A store that uses a SQLAlchemy Session and ORM objects."""
 
     driver: ClassVar[str]
 
@@ -348,7 +348,7 @@ class SQLAlchemy(Store):
             sqlalchemy_url(self.database_kind, database, self.driver),
             **sqlite_options(self.database_kind),
         )
-        # This is the harder case, because the session keeps what it has read.
+        # expire_on_commit=False is the harder case, because loaded objects stay cached.
         self.session = Session(self.engine, expire_on_commit=False)
 
     def turn_autocommit_on(self) -> None:
@@ -391,7 +391,7 @@ class SQLAlchemy(Store):
 
 
 class AsyncSQLAlchemy(AsyncStore):
-    """A store that uses an AsyncSession of SQLAlchemy, with ORM objects."""
+    """A store that uses a SQLAlchemy AsyncSession and ORM objects."""
 
     driver: ClassVar[str]
 
@@ -488,7 +488,7 @@ class Django(Store):
 
 
 def django_alias(kind: str, database: Database) -> str:
-    """Configure Django, if it is not configured yet, and this database. Return its alias."""
+    """Register the database with Django, configuring Django if necessary, and return its alias."""
     import django
     from django.conf import settings
     from django.db import connections
@@ -533,7 +533,7 @@ def django_alias(kind: str, database: Database) -> str:
 
 
 def _kinds(base: type[Store], **kinds: tuple[str, str]) -> dict[str, type[Store]]:
-    """Return classes of the same store for several databases."""
+    """Return a subclass of ``base`` for each pair of database and driver."""
     made = {}
     for suffix, (kind, driver) in kinds.items():
         made[suffix] = type(
@@ -579,3 +579,7 @@ STORES: dict[str, type[Store]] = {
         ).items()
     },
 }
+
+
+def stores_of(*kinds: str) -> list[str]:
+    return [name for name, store in STORES.items() if store.database_kind in kinds]

@@ -61,7 +61,7 @@ def migrate(db: Connection, metadata: MetaData, **options: Any) -> None:
 
 
 def definition(db: Connection, table: str) -> object:
-    """Return what the database itself says about a table, without the table's name."""
+    """Return a table's definition from the database catalog, without the table's name."""
     if db.dialect.name == "postgresql":
         queries = [
             (
@@ -88,7 +88,7 @@ def assert_refuses_stale_tokens(db: Connection, fence: SQLAlchemyFence) -> None:
     db.rollback()
 
 
-def test_the_migration_creates_the_table_of_ddl_and_the_next_one_is_empty(db: Connection) -> None:
+def test_autogenerate_creates_the_same_table_as_ddl_exactly_once(db: Connection) -> None:
     if db.dialect.name in ("mysql", "mariadb"):
         db.execute(text("SET default_storage_engine = MyISAM"))
     metadata = MetaData(naming_convention=CONVENTION)
@@ -115,7 +115,7 @@ def test_the_fence_uses_the_schema_of_the_metadata(db: Connection) -> None:
         assert_refuses_stale_tokens(db, fence)
 
 
-def test_wrong_metadata_is_refused() -> None:
+def test_invalid_metadata_arguments_are_rejected() -> None:
     metadata = MetaData()
     Table("fences", metadata, Column("height", Integer))
     with pytest.raises(ConfigurationError, match="not a fence table"):
@@ -132,8 +132,8 @@ def test_wrong_metadata_is_refused() -> None:
 @pytest.mark.parametrize(
     "path", ["public", "public, fencedlock", "fencedlock, public", "fencedlock"]
 )
-def test_only_the_tables_of_the_locks_are_ignored(db: Connection, path: str) -> None:
-    """A role that is named fencedlock has the path "fencedlock, public"."""
+def test_ignore_lock_tables_ignores_only_the_lock_tables(db: Connection, path: str) -> None:
+    """A role named fencedlock has the search path "fencedlock, public" by default."""
     metadata = MetaData()
     Table("orders", metadata, Column("id", Integer, primary_key=True))
     if "public" in path:
@@ -154,7 +154,7 @@ def test_only_the_tables_of_the_locks_are_ignored(db: Connection, path: str) -> 
 
 
 @on_postgresql
-def test_the_application_keeps_its_own_hook_and_its_own_table_of_locks(db: Connection) -> None:
+def test_ignore_lock_tables_respects_the_apps_hook_and_locks_table(db: Connection) -> None:
     PostgreSQLLockFence().create(db)
     role = f"without_privileges_{uuid4().hex}"
     db.execute(text("CREATE TABLE locks (); CREATE TABLE legacy ()"))
@@ -165,6 +165,6 @@ def test_the_application_keeps_its_own_hook_and_its_own_table_of_locks(db: Conne
 
 
 @pytest.mark.parametrize("db", ["sqlite"], indirect=True)
-def test_nothing_is_ignored_on_other_databases(db: Connection) -> None:
+def test_ignore_lock_tables_ignores_nothing_on_sqlite(db: Connection) -> None:
     db.execute(text("CREATE TABLE locks (id)"))
     assert changes(db, MetaData(), include_name=ignore_lock_tables(db)) == ["remove_table locks"]

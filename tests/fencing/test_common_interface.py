@@ -1,4 +1,4 @@
-"""The fences for all kinds of stores have the same check. Those for SQL share further methods."""
+"""The fence classes share one check() signature, and SQL fences also have create() and ddl()."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SQL = {"postgresql", "mysql", "sqlite", "sqlalchemy", "django"}
 
 
 @pytest.mark.parametrize("module", FENCES)
-def test_every_fence_has_the_same_check(module: str) -> None:
+def test_every_fence_has_the_same_check_signature(module: str) -> None:
     fence = getattr(import_module(f"fencedlock.fencing.{module}"), FENCES[module])
     assert f"fencedlock.fencing.{module}.{FENCES[module]}" in str(fencing.__doc__)
     parameters = list(inspect.signature(fence.check).parameters.values())[1:]

@@ -1,7 +1,7 @@
-"""Processes count in each store, while holders are frozen and killed, and responses are cut off.
+"""Fenced counters lose no update when holders are frozen or killed and responses are dropped.
 
-``FENCEDLOCK_COUNT_SECONDS=600`` counts for longer. With ``-rP`` it shows what happened, and what a
-check costs.
+Set ``FENCEDLOCK_COUNT_SECONDS=600`` for a longer run. Pass ``-rP`` to see the outcomes and the
+overhead of a check.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ CUT_FRACTION = 0.005
 
 
 def count(kind: str, database: Database, url: str, name: str, log: Path) -> None:
-    """Count for ever. Write each token down, with its count or with the class of its error."""
+    """Increment forever, and log each token with the new count or the exception class."""
     lock, counter = fencedlock.connect(url, ttl=1).FairLock(name), None
     with log.open("a", buffering=1) as lines:
 
@@ -55,7 +55,7 @@ def count(kind: str, database: Database, url: str, name: str, log: Path) -> None
 
 
 def behind_a_proxy(database: Database, stack: ExitStack) -> Database:
-    """Return the same database behind a proxy that cuts some responses off."""
+    """Return the settings for the same database behind a proxy that drops some responses."""
     if "path" in database:
         return database
     target = database.get("unix_socket") or f"{database.get('host')}/.s.PGSQL.5432"

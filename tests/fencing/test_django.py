@@ -1,4 +1,4 @@
-"""What is special about Django: the app and its migration, table names, and other databases."""
+"""DjangoFence: its app and migration, custom table names, and the portable SQL fallback."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _closed(alias: str) -> object:
     connections[alias].close()
 
 
-def test_the_migration_makes_what_the_model_says(alias: str) -> None:
+def test_the_migration_matches_the_fence_model(alias: str) -> None:
     from django.core.management import call_command
     from django.db import transaction
 
@@ -48,7 +48,7 @@ def test_the_migration_makes_what_the_model_says(alias: str) -> None:
     call_command("migrate", "fencedlock", "zero", database=alias, verbosity=0)
 
 
-def test_a_table_of_another_name(alias: str) -> None:
+def test_check_works_with_a_custom_table_name(alias: str) -> None:
     from django.db import connections, transaction
 
     from fencedlock.fencing.django import DjangoFence
@@ -65,7 +65,7 @@ def test_a_table_of_another_name(alias: str) -> None:
         fence.check(alias, NEW)
 
 
-def test_the_ddl_makes_the_table(alias: str) -> None:
+def test_ddl_creates_a_usable_fence_table(alias: str) -> None:
     from django.db import connections, transaction
 
     from fencedlock.fencing.django import DjangoFence
@@ -78,7 +78,7 @@ def test_the_ddl_makes_the_table(alias: str) -> None:
         fence.check(alias, NEW)
 
 
-def test_a_database_without_a_room_gets_plain_sql(
+def test_an_unknown_database_vendor_falls_back_to_portable_sql(
     alias: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from django.db import connections, transaction
@@ -103,7 +103,7 @@ def test_a_database_without_a_room_gets_plain_sql(
         fence.check(alias, FencingToken("other", 9), "accounts/a")
 
 
-def test_bad_names_are_refused(alias: str) -> None:
+def test_invalid_table_names_and_aliases_are_rejected(alias: str) -> None:
     from fencedlock.fencing.django import DjangoFence
 
     with pytest.raises(ConfigurationError, match="does not support a schema"):
@@ -116,7 +116,7 @@ def test_bad_names_are_refused(alias: str) -> None:
 
 
 @pytest.mark.parametrize("alias", ["postgresql"], indirect=True)
-def test_a_protected_table_needs_a_check_in_the_table_of_this_fence(alias: str) -> None:
+def test_protect_ddl_requires_a_check_with_a_custom_fence_table(alias: str) -> None:
     from django.db import ProgrammingError, connections, transaction
 
     from fencedlock.fencing.django import DjangoFence

@@ -1,10 +1,9 @@
-"""EtcdFence refuses writes under a hold that has ended, with our client and with that of etcd3."""
+"""EtcdFence rejects writes after a hold has ended, with fencedlock's client and with etcd3."""
 
 from __future__ import annotations
 
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
@@ -36,7 +35,7 @@ def client(etcd_server: EtcdServer, connect: Connect) -> fencedlock.Client:
     return connect(etcd_server.url, ttl=10)
 
 
-def test_what_the_holder_writes_is_accepted_all_or_nothing(
+def test_transaction_writes_only_while_the_lock_is_held(
     etcd_server: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
     fence = EtcdFence(client)
@@ -76,7 +75,9 @@ def test_a_holder_frozen_past_its_lease_writes_nothing(
     assert value_of(etcd_server, f"{name}/a") == b"new"
 
 
-def test_raised_tokens_are_known(client: fencedlock.Client, name: str) -> None:
+def test_tokens_are_checked_correctly_after_raise_floor(
+    client: fencedlock.Client, name: str
+) -> None:
     fence = EtcdFence(client)
     with client.RLock(name) as before:
         client.raise_floor(FencingToken(name, 10**15))
@@ -88,7 +89,7 @@ def test_raised_tokens_are_known(client: fencedlock.Client, name: str) -> None:
             fence.transaction(before, put={f"{name}/a": "1"})
 
 
-def test_counting_by_threads_that_lose_their_locks_loses_no_update(
+def test_no_update_is_lost_when_threads_lose_their_locks(
     etcd_server: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
     fence, key = EtcdFence(client), f"{name}/counter"
@@ -96,7 +97,7 @@ def test_counting_by_threads_that_lose_their_locks_loses_no_update(
 
     def count(index: int) -> None:
         for number in range(25):
-            with client.FairLock(name) as token:
+            with suppress(fencedlock.LockLostError), client.FairLock(name) as token:
                 value = int(value_of(etcd_server, key) or 0)
                 if number % 5 == 0:
                     client.force_release(name)  # another thread may take the lock now
@@ -106,38 +107,27 @@ def test_counting_by_threads_that_lose_their_locks_loses_no_update(
                 except fencedlock.StaleTokenError:
                     assert number % 5 == 0
 
-    def loses(index: int) -> None:
-        try:
-            count(index)
-        except fencedlock.LockLostError:
-            pass
-
-    for _ in range(3):
-        threads = [threading.Thread(target=loses, args=(index,)) for index in range(4)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-    assert sum(accepted) == int(value_of(etcd_server, key) or 0)
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(count, range(4)))
+    assert accepted == [20] * 4
+    assert int(value_of(etcd_server, key) or 0) == 80
 
 
 @pytest.mark.parametrize("wrong", [{}, {"put": {}}, {"delete": []}], ids=repr)
-def test_a_transaction_that_writes_nothing(
-    client: fencedlock.Client, wrong: Any, name: str
-) -> None:
+def test_an_empty_transaction_is_rejected(client: fencedlock.Client, wrong: Any, name: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="nothing to write"):
         EtcdFence(client).transaction(FencingToken(name, 1), **wrong)
 
 
 def test_a_token_that_no_lock_has_issued_is_refused(client: fencedlock.Client, name: str) -> None:
-    """Nobody holds the lock, so its key has no revision either."""
+    """Nobody holds the lock, so the lock's key has no revision to compare with."""
     fence = EtcdFence(client)
     for forged in (0, 1):
         with pytest.raises(fencedlock.StaleTokenError):
             fence.transaction(FencingToken(name, forged), put={f"{name}/data": "forged"})
 
 
-def test_wrong_arguments(
+def test_invalid_arguments_are_rejected(
     client: fencedlock.Client, server: Any, connect: Connect, name: str
 ) -> None:
     for wrong in ("etcd://x", connect(server.url)):
@@ -152,7 +142,7 @@ def test_wrong_arguments(
         fence.transaction(FencingToken(name, 1), put={"a": 5})  # type: ignore[dict-item]
 
 
-def test_the_compare_in_a_transaction_of_etcd3(
+def test_compare_fences_an_etcd3_transaction(
     etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
     etcd = ready_client(etcd_server)
@@ -173,7 +163,9 @@ def test_the_compare_in_a_transaction_of_etcd3(
     assert etcd.get(key)[0] == b"1"
 
 
-def test_keys_are_read_back(client: fencedlock.Client, name: str) -> None:
+def test_get_distinguishes_an_empty_value_from_a_missing_key(
+    client: fencedlock.Client, name: str
+) -> None:
     fence = EtcdFence(client)
     with client.Lock(name) as token:
         fence.transaction(token, put={name: ""})
@@ -181,7 +173,7 @@ def test_keys_are_read_back(client: fencedlock.Client, name: str) -> None:
 
 
 @pytest.mark.parametrize("fence_in_memory", [False, True])
-def test_the_compare_for_a_lock_in_memory(
+def test_compare_works_with_a_token_from_a_memory_client(
     etcd_server: EtcdServer, connect: Connect, name: str, fence_in_memory: bool
 ) -> None:
     etcd, client = ready_client(etcd_server), connect("memory://")
@@ -191,7 +183,7 @@ def test_the_compare_for_a_lock_in_memory(
     assert not etcd.transaction(compare=[fence.compare(token)], success=[], failure=[])[0]
 
 
-def test_a_write_whose_response_was_lost_is_not_called_stale(
+def test_a_write_with_a_lost_response_is_not_reported_as_stale(
     etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     lock = client.Lock(name)
@@ -215,7 +207,9 @@ def test_a_write_whose_response_was_lost_is_not_called_stale(
     assert value_of(etcd_server, name) == b"written"
 
 
-def test_exactly_the_slots_that_are_held_are_accepted(client: fencedlock.Client, name: str) -> None:
+def test_only_tokens_of_held_semaphore_slots_are_accepted(
+    client: fencedlock.Client, name: str
+) -> None:
     semaphore, fence = client.Semaphore(name, 3), EtcdFence(client)
     with semaphore as old:
         with semaphore.permit(2) as permit:
@@ -226,7 +220,7 @@ def test_exactly_the_slots_that_are_held_are_accepted(client: fencedlock.Client,
                 fence.transaction(each, put={name: ""})
 
 
-def test_a_shared_token_is_accepted_until_its_last_reader_has_left(
+def test_a_read_token_is_accepted_until_the_last_reader_releases(
     etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     later, fence = connect(etcd_server.url).RWLock(name), EtcdFence(client)
@@ -238,7 +232,7 @@ def test_a_shared_token_is_accepted_until_its_last_reader_has_left(
         fence.transaction(token, put={name: ""})
 
 
-def test_a_thread_that_works_for_a_reader_does_not_depend_on_a_reader_elsewhere(
+def test_a_worker_thread_resolves_a_read_token_to_the_local_reader(
     client: fencedlock.Client, name: str
 ) -> None:
     fence = EtcdFence(client)

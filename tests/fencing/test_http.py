@@ -1,4 +1,4 @@
-"""The HTTP header, the middleware on real sockets, and a client that is frozen past its lease."""
+"""WSGIFencing, ASGIFencing, and the client hooks TokenHeader and raise_if_stale()."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ OLD, NEW = FencingToken("orders/42", 5), FencingToken("orders/42", 6)
 @pytest.mark.parametrize(
     "value", ["5", "5@%00", "1@a,2@a", pytest.param("5@" + "a" * 3000, id="long")]
 )
-def test_a_header_that_no_store_could_check_is_a_bad_request(value: str) -> None:
+def test_an_invalid_token_header_gets_400(value: str) -> None:
     statuses = []
     environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": value}
     WSGIFencing(lambda *_: [])(environ, lambda status, *_: statuses.append(status))
@@ -136,7 +136,7 @@ def _raw_request(
 ) -> tuple[int, str | None]:
     """Send a request, and return the status and content type of the response.
 
-    httpx can't be used, because it changes methods to upper case and sends no wrong lengths.
+    httpx can't be used, because it converts methods to upper case and can't send a wrong length.
     """
     host, _, port = urlsplit(url).netloc.partition(":")
     connection = http.client.HTTPConnection(host, int(port), timeout=20)
@@ -147,7 +147,7 @@ def _raw_request(
 
 
 class TestMiddleware:
-    def test_stale_requests_get_409_and_a_problem(self, serve: Callable[..., Any]) -> None:
+    def test_a_stale_token_gets_409_with_problem_details(self, serve: Callable[..., Any]) -> None:
         service = Service()
         with serve(service, MonotonicFence()) as url:
             assert [post(url, token).status_code for token in (OLD, OLD, NEW)] == [200, 200, 200]
@@ -164,9 +164,7 @@ class TestMiddleware:
         assert "is stale" in problem["detail"]
         assert service.accepted == [OLD, OLD, NEW]
 
-    def test_without_a_token_changes_are_refused_and_reads_are_not(
-        self, serve: Callable[..., Any]
-    ) -> None:
+    def test_post_requires_a_token_but_get_does_not(self, serve: Callable[..., Any]) -> None:
         service = Service()
         with serve(service, MonotonicFence()) as url:
             refused = post(url, None)
@@ -179,7 +177,7 @@ class TestMiddleware:
             )
         assert service.accepted == [None, NEW]
 
-    def test_malformed_and_doubled_headers_get_400(self, serve: Callable[..., Any]) -> None:
+    def test_malformed_and_duplicate_headers_get_400(self, serve: Callable[..., Any]) -> None:
         service = Service()
         with serve(service, MonotonicFence()) as url:
             refused = httpx.post(url, headers={HEADER: "5"})
@@ -196,16 +194,16 @@ class TestMiddleware:
             assert post(url, OLD).status_code == 200
             assert post(url, FencingToken("another", 9)).status_code == 400
 
-    def test_methods_can_be_chosen(self, serve: Callable[..., Any]) -> None:
+    def test_the_methods_option_selects_which_requests_need_a_token(
+        self, serve: Callable[..., Any]
+    ) -> None:
         service = Service()
         with serve(service, MonotonicFence(), methods={"GET"}) as url:
             assert post(url, None).status_code == 200
             assert httpx.get(url).status_code == 428
 
     @pytest.mark.parametrize("name", ["post", "POST", "Post"])
-    def test_the_case_of_methods_makes_no_difference(
-        self, name: str, serve: Callable[..., Any]
-    ) -> None:
+    def test_methods_are_case_insensitive(self, name: str, serve: Callable[..., Any]) -> None:
         service = Service()
         with serve(service, MonotonicFence(), methods=[name]) as url:
             assert [httpx.request(method, url).status_code for method in ("POST", "PUT")] == [
@@ -216,7 +214,7 @@ class TestMiddleware:
         with serve(service) as url:
             assert _raw_request(url, "get")[0] == 200, "as safe as GET"
 
-    def test_what_the_service_s_own_store_refuses_gets_409(self, serve: Callable[..., Any]) -> None:
+    def test_a_stale_token_error_from_the_app_becomes_409(self, serve: Callable[..., Any]) -> None:
         service = Service()
         service.error = StaleTokenError(
             "the row has seen 6", presented=5, stored=6, lock="orders/42"
@@ -226,7 +224,7 @@ class TestMiddleware:
         assert (refused.status_code, refused.json()["stored"]) == (409, 6)
 
 
-def test_a_response_that_has_begun_is_not_replaced() -> None:
+def test_asgi_does_not_replace_a_response_that_has_started() -> None:
     sent: list[MutableMapping[str, Any]] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -246,7 +244,7 @@ def test_a_response_that_has_begun_is_not_replaced() -> None:
     assert [message["type"] for message in sent] == ["http.response.start"]
 
 
-def test_other_protocols_than_http_pass() -> None:
+def test_asgi_passes_non_http_scopes_through() -> None:
     seen = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -256,7 +254,7 @@ def test_other_protocols_than_http_pass() -> None:
     assert seen == ["websocket"]
 
 
-def test_a_refusal_replaces_a_response_that_wsgi_has_not_sent() -> None:
+def test_wsgi_replaces_an_unsent_response_with_409() -> None:
     def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         start_response("200 OK", [])
         raise StaleTokenError("late", presented=1, stored=2)
@@ -268,14 +266,14 @@ def test_a_refusal_replaces_a_response_that_wsgi_has_not_sent() -> None:
     assert begun[1][2][0] is StaleTokenError, "PEP 3333 wants exc_info for a second call"
 
 
-def test_a_response_of_wsgi_passes_as_it_is() -> None:
-    """It may have no end, and the server closes it."""
+def test_wsgi_returns_the_response_iterable_unchanged() -> None:
+    """The response may be an endless stream, and the server is responsible for closing it."""
     response = iter([b"tick"])
     environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(OLD)}
     assert WSGIFencing(lambda *_: response, MonotonicFence())(environ, lambda *_: None) is response
 
 
-def test_any_fence_can_be_checked(serve: Callable[..., Any]) -> None:
+def test_the_middleware_accepts_a_custom_fence(serve: Callable[..., Any]) -> None:
     class Ledger:
         def check(self, token: FencingToken, resource: str | None = None) -> None:
             if token < NEW:
@@ -287,7 +285,7 @@ def test_any_fence_can_be_checked(serve: Callable[..., Any]) -> None:
     assert service.accepted == [NEW]
 
 
-def test_a_guard_in_the_service_refuses_what_became_stale_since_the_check() -> None:
+def test_guard_rejects_a_token_that_went_stale_after_the_middleware() -> None:
     fence, balances = MonotonicFence(), {"a": 100}
 
     def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
@@ -302,7 +300,7 @@ def test_a_guard_in_the_service_refuses_what_became_stale_since_the_check() -> N
     assert (begun[0][0], balances) == ("409 Conflict", {"a": 100})
 
 
-def test_the_state_of_a_connection_keeps_no_token_for_the_next_request() -> None:
+def test_asgi_state_does_not_leak_a_token_to_the_next_request() -> None:
     seen: list[Any] = []
 
     async def app(scope: Any, _: Any, __: Any) -> None:
@@ -318,7 +316,7 @@ def test_the_state_of_a_connection_keeps_no_token_for_the_next_request() -> None
     assert seen == [OLD, None]
 
 
-def test_a_token_of_another_lock_than_the_service_s_resource_gets_400(
+def test_a_wrong_lock_error_from_the_app_becomes_400(
     serve: Callable[..., Any],
 ) -> None:
     service, fence = Service(), MonotonicFence()
@@ -341,7 +339,7 @@ def test_a_resource_without_a_fence_is_refused(middleware: Any) -> None:
     "methods",
     ["POST", b"PUT", 5, [""], ["POST "], [b"POST"], [None], ["PO ST"], ["POST,PUT"], ["POST\n"]],
 )
-def test_what_can_be_no_methods_is_refused(middleware: Any, methods: Any) -> None:
+def test_an_invalid_methods_option_is_rejected(middleware: Any, methods: Any) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="methods must be"):
         middleware(None, methods=methods)
 
@@ -355,7 +353,7 @@ def test_methods_may_come_from_an_iterator() -> None:
 
 
 class TestClients:
-    def test_hooks_of_httpx_and_requests(
+    def test_the_client_hooks_work_with_httpx_and_requests(
         self, serve: Callable[..., Any], client: fencedlock.Client, name: str
     ) -> None:
         service, lock = Service(), client.RLock(name)
@@ -388,7 +386,7 @@ class TestClients:
         assert service.accepted == [token] * 3
 
     @pytest.mark.parametrize("cls", ["Lock", "FairLock"])
-    def test_a_hook_takes_a_lock_of_any_class(
+    def test_token_header_accepts_sync_and_async_locks(
         self, cls: str, client: fencedlock.Client, name: str
     ) -> None:
         async def main() -> None:
@@ -417,7 +415,7 @@ class TestClients:
         with pytest.raises(StaleTokenError):
             raise_if_stale(httpx.Response(409, json=problem, headers=headers))
 
-    def test_other_conflicts_are_none_of_ours(self) -> None:
+    def test_raise_if_stale_ignores_unrelated_responses(self) -> None:
         raise_if_stale(httpx.Response(200))
         raise_if_stale(httpx.Response(409, text="edit conflict"))
         for content in (
@@ -477,8 +475,8 @@ def test_a_client_that_was_frozen_past_its_lease_gets_409(
     assert service.accepted == [token]
 
 
-def test_two_requests_at_once_do_not_share_a_state() -> None:
-    """Some servers give all requests of a connection one dict."""
+def test_concurrent_asgi_requests_do_not_share_state() -> None:
+    """Some servers pass the same state dict to all requests of a connection."""
     seen: dict[str, Any] = {}
 
     async def app(scope: Any, _: Any, __: Any) -> None:

@@ -1,4 +1,4 @@
-"""The fence for state in the memory of this process."""
+"""MonotonicFence, the fence for state in the memory of the current process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.waiting import collect_garbage
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 
 
-def test_tokens_only_rise() -> None:
+def test_check_rejects_stale_foreign_and_invalid_tokens() -> None:
     fence = MonotonicFence()
     for token in (OLD, OLD, NEW, NEW):
         fence.check(token)
@@ -29,7 +29,7 @@ def test_tokens_only_rise() -> None:
         fence.check(5)  # type: ignore[arg-type]
 
 
-def test_nobody_comes_between_a_guarded_check_and_its_body() -> None:
+def test_guard_blocks_other_threads_until_its_block_exits() -> None:
     fence, order = MonotonicFence(), []
     at_the_door = threading.Event()
 
@@ -53,7 +53,7 @@ def test_nobody_comes_between_a_guarded_check_and_its_body() -> None:
     assert order == ["old", "new"]
 
 
-def test_two_resources_do_not_wait_for_each_other() -> None:
+def test_guards_of_different_resources_do_not_block_each_other() -> None:
     fence, entered = MonotonicFence(), threading.Event()
 
     def other() -> None:
@@ -67,7 +67,7 @@ def test_two_resources_do_not_wait_for_each_other() -> None:
         thread.join()
 
 
-def test_many_threads_leave_the_highest(name: str) -> None:
+def test_concurrent_checks_store_the_highest_token(name: str) -> None:
     fence, lost = MonotonicFence(), []
 
     def raise_it(values: range) -> None:
@@ -91,7 +91,7 @@ def test_many_threads_leave_the_highest(name: str) -> None:
     fence.check(FencingToken(name, 3999))
 
 
-def test_guards_are_not_kept() -> None:
+def test_unused_guards_are_garbage_collected() -> None:
     fence = MonotonicFence()
     for number in range(100):
         with fence.guard(FencingToken(f"x{number}", 1)):
@@ -100,8 +100,10 @@ def test_guards_are_not_kept() -> None:
     assert len(fence._guards) == 0
 
 
-def test_two_tasks_of_a_thread_are_not_inside_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A reentrant mutex would let both in. No client of a lock server is needed to see tasks."""
+def test_a_second_task_entering_a_guard_raises_would_deadlock_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A reentrant mutex would admit both tasks. Detecting tasks must work without a Client."""
     monkeypatch.setattr(owners, "_get_running_loop", owners._find_asyncio_loop)
     fence = MonotonicFence()
 

@@ -78,7 +78,7 @@ def open_fence(kind: str, fixture: Callable[[str], Any], client: Any, stack: Exi
 def test_a_fence_accepts_new_tokens_and_refuses_stale_ones(
     kind: str, request: pytest.FixtureRequest, connect: Connect, name: str
 ) -> None:
-    """The fence outlives each store of locks, as a table outlives a test or a test run."""
+    """The fence outlives each memory:// backend, as a table outlives a test or a test run."""
     client: Client
     with ExitStack() as stack:
         write = open_fence(kind, request.getfixturevalue, lambda: client, stack)
@@ -92,14 +92,16 @@ def test_a_fence_accepts_new_tokens_and_refuses_stale_ones(
                     write(old)
 
 
-def test_a_frozen_clock_does_not_move_the_tokens(connect: Connect, name: str) -> None:
+def test_tokens_still_increase_when_freezegun_moves_the_clock_back(
+    connect: Connect, name: str
+) -> None:
     fence = MonotonicFence()
     for year in (2100, 2001):
         with freeze_time(f"{year}-01-01"), connect(f"memory://{year}").Lock(name) as token:
             fence.check(token)
 
 
-def test_etcd_in_memory_keeps_only_accepted_writes(connect: Connect, name: str) -> None:
+def test_an_in_memory_etcd_fence_stores_only_accepted_writes(connect: Connect, name: str) -> None:
     client = connect("memory://")
     fence, key = EtcdFence(client), f"{name}/a"
     with client.Lock(name) as token:
@@ -112,7 +114,7 @@ def test_etcd_in_memory_keeps_only_accepted_writes(connect: Connect, name: str) 
 
 
 @pytest.mark.parametrize("in_memory", [False, True])
-def test_etcd_and_memory_accept_the_same_holds(
+def test_etcd_fence_accepts_the_same_tokens_on_etcd_and_in_memory(
     in_memory: bool, request: pytest.FixtureRequest, connect: Connect, name: str
 ) -> None:
     client = connect("memory://" if in_memory else request.getfixturevalue("etcd_server").url)
@@ -141,5 +143,5 @@ def test_etcd_and_memory_accept_the_same_holds(
     assert accepts(token)
     lock.attach(secret)
     lock.release(keep=600)
-    if in_memory:  # On etcd, the lock's key stays until the end of the time that it is kept for.
+    if in_memory:  # On etcd, the lock's key remains until the keep period ends.
         assert not accepts(token)

@@ -43,7 +43,7 @@ def test_a_refused_update_changes_nothing(things: Any) -> None:
         fence.update(NEW, 2)
 
 
-def test_the_newer_of_two_first_writers_wins(things: Any) -> None:
+def test_the_newer_token_wins_when_two_updates_create_a_document(things: Any) -> None:
     with ThreadPoolExecutor(2) as threads:
         for number in range(50):
             old, new = (
@@ -53,7 +53,7 @@ def test_the_newer_of_two_first_writers_wins(things: Any) -> None:
             assert new.result() == things.find_one(number)
 
 
-def test_a_second_check_collides_too(things: Any) -> None:
+def test_rechecking_a_token_conflicts_with_a_concurrent_check(things: Any) -> None:
     fence, client = MongoFence(things), things.database.client
     with client.start_session() as old, client.start_session() as new:
         with pytest.raises(ConfigurationError, match="outside of a transaction"):
@@ -71,7 +71,7 @@ def test_a_second_check_collides_too(things: Any) -> None:
             old.with_transaction(lambda _: fence.check(old, OLD))
 
 
-def test_with_asyncio(things: Any) -> None:
+def test_check_and_update_work_with_an_async_client(things: Any) -> None:
     async def main() -> None:
         async with (
             pymongo.AsyncMongoClient[Any](*things.database.client.address) as client,

@@ -1,4 +1,4 @@
-"""What is special about MariaDB: character sets, isolation, kinds of rows, simultaneous inserts."""
+"""MySQLFence on MariaDB: character sets, isolation, cursor classes and concurrent inserts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def connect(new_database: Callable[[str], Database]) -> Iterator[Callable[..., A
         connection.close()
 
 
-def test_connections_of_two_character_sets_see_one_row(connect: Callable[..., Any]) -> None:
+def test_connections_with_different_charsets_share_one_fence_row(
+    connect: Callable[..., Any],
+) -> None:
     latin, utf = connect(charset="latin1"), connect(charset="utf8mb4")
     FENCE.check(latin, NEW)
     latin.commit()
@@ -40,7 +42,7 @@ def test_connections_of_two_character_sets_see_one_row(connect: Callable[..., An
         FENCE.check(utf, OLD)
 
 
-def test_in_a_transaction_begun_by_hand(connect: Callable[..., Any]) -> None:
+def test_check_works_with_an_explicit_begin_and_a_dict_cursor(connect: Callable[..., Any]) -> None:
     connection = connect(autocommit=True, cursorclass=pymysql.cursors.DictCursor)
     connection.begin()
     FENCE.check(connection, NEW)
@@ -61,7 +63,7 @@ def test_a_snapshot_does_not_hide_a_newer_token(connect: Callable[..., Any]) -> 
         FENCE.check(ours, OLD)
 
 
-def test_reading_before_the_check_is_named_as_the_cause_where_the_server_reports_it(
+def test_a_snapshot_conflict_is_reported_as_a_read_before_the_check(
     connect: Callable[..., Any],
 ) -> None:
     ours, theirs = connect(), connect()
@@ -78,7 +80,7 @@ def test_reading_before_the_check_is_named_as_the_cause_where_the_server_reports
         FENCE.check(ours, FencingToken("accounts/é", 7))
 
 
-def test_many_first_writes_at_once_do_not_deadlock(connect: Callable[..., Any]) -> None:
+def test_concurrent_first_checks_of_a_resource_do_not_deadlock(connect: Callable[..., Any]) -> None:
     failed: list[Exception] = []
     connections = [connect() for _ in range(8)]
     barrier = threading.Barrier(8)

@@ -1,6 +1,6 @@
-"""Six writers update a store, and one of them is frozen past its lease.
+"""SQL fences lose no update and accept no stale update when a writer is frozen past its lease.
 
-In every store, no update is lost, and no stale update is accepted.
+Six writers update each store, and one of the writers is frozen repeatedly.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ UPDATES = 300
 EACH = UPDATES // WRITERS
 LEASE_SECONDS = 0.5
 PATIENCE_SECONDS = 400
-"""The limit for a wait that spans most of the updates. On a busy machine each may take a second."""
+"""The timeout for waits that span most updates. Under load, an update may take a second."""
 
 FREEZES = {1: "checking", 4: "checked", 7: "checking", 10: "checked"}
 """The points at which the frozen writer is frozen.
@@ -69,7 +69,7 @@ def write(
                     lock.ensure_held()  # should raise
                     outcome.refused_while_held.append(number)
         except LockLostError:
-            pass  # an update that the store has accepted counts all the same
+            pass  # An update that the store has accepted still counts.
     return outcome
 
 
@@ -94,7 +94,7 @@ def write_and_freeze(
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_SECONDS)
 @pytest.mark.parametrize("store_name", list(STORES))
-def test_no_update_is_lost_and_no_stale_one_accepted(
+def test_no_update_is_lost_and_no_stale_update_is_accepted(
     store_name: str, open_store: Callable[..., Store], connect: Connect, server: object, name: str
 ) -> None:
     url = server.url  # type: ignore[attr-defined]
@@ -129,8 +129,8 @@ def test_no_update_is_lost_and_no_stale_one_accepted(
             where, number = said
             assert frozen.pid is not None
             os.kill(frozen.pid, signal.SIGSTOP)
-            # Wait until another writer holds the lock, and has begun a transaction (or made one)
-            # while the frozen writer sleeps.
+            # While this writer is frozen, wait until another writer holds the lock and has begun
+            # (or completed) a transaction.
             eventually(lambda number=number: any(other > number for other in checking), 30)  # type: ignore[misc]
             if where == "checking" and not first.begin_locks:
                 eventually(lambda number=number: newest(first) > number, 30)  # type: ignore[misc]

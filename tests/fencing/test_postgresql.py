@@ -1,4 +1,4 @@
-"""What is special about PostgreSQL: protected tables, isolation levels, and its drivers."""
+"""PostgreSQLFence: protected tables, privileges, isolation levels and drivers."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def content(connection: psycopg.Connection[Any]) -> list[Any]:
     return found
 
 
-def test_several_processes_make_the_table_at_once(
+def test_concurrent_create_calls_succeed_in_autocommit_mode(
     connect: Callable[..., psycopg.Connection[Any]],
 ) -> None:
     for _ in range(5):
@@ -96,7 +96,7 @@ def test_several_processes_make_the_table_at_once(
 
 class TestProtect:
     @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-    def test_without_a_check_nothing_changes(
+    def test_writes_without_a_check_are_rejected(
         self, protected: psycopg.Connection[Any], change: str
     ) -> None:
         with pytest.raises(
@@ -108,11 +108,11 @@ class TestProtect:
         assert content(protected) == [("a", 0)]
 
     @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-    def test_with_a_check_everything_does(
+    def test_writes_after_a_check_are_accepted(
         self, protected: psycopg.Connection[Any], change: str
     ) -> None:
         if "fencedlock.passed" in change:
-            return  # this change overwrites the mark that the check sets
+            pytest.skip("this statement overwrites the setting that check() sets")
         FENCE.check(protected, NEW)
         protected.execute(change.encode())
         protected.commit()
@@ -154,7 +154,7 @@ class TestProtect:
         )
         assert content(protected) == [("a", 9)]
 
-    def test_a_stale_check_does_not_open_it_and_closes_what_was_open(
+    def test_a_stale_check_revokes_the_permission_to_write(
         self, protected: psycopg.Connection[Any]
     ) -> None:
         FENCE.check(protected, FencingToken("other", 1))
@@ -189,7 +189,7 @@ class TestProtect:
                 FENCE.check(protected, NEW)
             protected.execute("UPDATE accounts SET balance = 1")
 
-    def test_a_check_of_another_transaction_does_not_open_it(
+    def test_a_check_in_another_transaction_does_not_permit_writes(
         self, protected: psycopg.Connection[Any], connect: Callable[..., psycopg.Connection[Any]]
     ) -> None:
         FENCE.check(protected, NEW)
@@ -197,7 +197,7 @@ class TestProtect:
             connect().execute("UPDATE accounts SET balance = 1")
         protected.rollback()
 
-    def test_unprotect_removes_it_and_both_can_be_repeated(
+    def test_unprotect_undoes_protect_and_both_are_idempotent(
         self, protected: psycopg.Connection[Any]
     ) -> None:
         FENCE.protect(protected, "accounts")
@@ -209,7 +209,7 @@ class TestProtect:
         ).fetchall() == [(None,)], "nothing is left"
         protected.commit()
 
-    def test_several_processes_may_protect_at_once(
+    def test_concurrent_protect_and_unprotect_calls_succeed(
         self,
         protected: psycopg.Connection[Any],
         connect: Callable[..., psycopg.Connection[Any]],
@@ -221,7 +221,7 @@ class TestProtect:
                     pass
         protected.rollback()
 
-    def test_partitions_are_protected_also_those_to_come(
+    def test_existing_and_future_partitions_are_protected(
         self, protected: psycopg.Connection[Any]
     ) -> None:
         protected.execute("CREATE TABLE events (id int, day int) PARTITION BY RANGE (day)")
@@ -251,7 +251,7 @@ class TestProtect:
         protected.execute("DELETE FROM events")
         protected.commit()
 
-    def test_partitions_of_partitions(self, protected: psycopg.Connection[Any]) -> None:
+    def test_nested_partitions_are_protected(self, protected: psycopg.Connection[Any]) -> None:
         protected.execute("CREATE TABLE t (id int, day int) PARTITION BY RANGE (day)")
         protected.execute(
             "CREATE TABLE s PARTITION OF t FOR VALUES FROM (0) TO (10) PARTITION BY RANGE (day)"
@@ -295,7 +295,9 @@ class TestProtect:
             protected.execute("DELETE FROM owners")
         protected.rollback()
 
-    def test_what_is_no_table_is_refused(self, protected: psycopg.Connection[Any]) -> None:
+    def test_protect_rejects_views_missing_tables_and_invalid_names(
+        self, protected: psycopg.Connection[Any]
+    ) -> None:
         protected.execute("CREATE VIEW rich AS SELECT * FROM accounts")
         with pytest.raises(errors.WrongObjectType, match="not a table"):
             FENCE.protect(protected, "rich")
@@ -306,7 +308,7 @@ class TestProtect:
         with pytest.raises(ConfigurationError, match="only letters"):
             FENCE.protect(protected, "accounts; DROP TABLE accounts")
 
-    def test_another_schema_and_another_table_of_fences(
+    def test_protect_ddl_works_with_a_custom_schema_and_fence_table(
         self, protected: psycopg.Connection[Any]
     ) -> None:
         protected.execute("CREATE SCHEMA app")
@@ -328,7 +330,7 @@ class TestProtect:
 
 class TestRights:
     @pytest.mark.fencedlock("role ann")
-    def test_a_role_without_rights_gets_their_names(
+    def test_the_error_for_missing_privileges_names_the_required_grant(
         self, protected: psycopg.Connection[Any]
     ) -> None:
         protected.execute("DROP ROLE IF EXISTS ann")
@@ -339,7 +341,7 @@ class TestRights:
         protected.rollback()
 
     @pytest.mark.fencedlock("role ann")
-    def test_a_role_that_may_make_no_tables_can_run_create_where_there_is_one(
+    def test_create_needs_no_create_privilege_if_the_table_exists(
         self, protected: psycopg.Connection[Any]
     ) -> None:
         protected.execute("DROP ROLE IF EXISTS ann")
@@ -363,7 +365,7 @@ class TestIsolation:
         [psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE],
         ids=str,
     )
-    def test_above_read_committed_the_database_asks_for_another_try(
+    def test_an_outdated_snapshot_raises_a_serialization_failure(
         self,
         protected: psycopg.Connection[Any],
         connect: Callable[..., psycopg.Connection[Any]],
@@ -381,7 +383,7 @@ class TestIsolation:
             FENCE.check(other, NEW)
         other.rollback()
 
-    def test_a_check_waits_for_the_one_before_it(
+    def test_check_waits_for_the_previous_checked_transaction(
         self, protected: psycopg.Connection[Any], connect: Callable[..., psycopg.Connection[Any]]
     ) -> None:
         other, read = connect(), []
@@ -403,7 +405,7 @@ class TestIsolation:
         thread.join()
         assert read == [(42,)]
 
-    def test_many_make_the_table_at_once(
+    def test_concurrent_create_calls_succeed_in_transactions(
         self, connect: Callable[..., psycopg.Connection[Any]]
     ) -> None:
         failed = []
@@ -424,7 +426,7 @@ class TestIsolation:
 
 
 class TestDrivers:
-    def test_rows_of_any_kind_and_explicit_transactions(
+    def test_check_works_with_custom_row_and_cursor_factories(
         self, protected: psycopg.Connection[Any], connect: Callable[..., psycopg.Connection[Any]]
     ) -> None:
         connection = connect(
@@ -437,7 +439,7 @@ class TestDrivers:
             FENCE.check(connection, OLD)
         assert content(protected) == [("a", 3)]
 
-    def test_a_forgotten_await_is_named(self, database: Database) -> None:
+    def test_the_never_awaited_warning_names_the_check_method(self, database: Database) -> None:
         async def forget() -> None:
             connection = await asyncpg.connect(
                 host=database["host"], user=database["user"], database=database["dbname"]
@@ -449,7 +451,7 @@ class TestDrivers:
 
         asyncio.run(forget())
 
-    def test_connections_of_a_pool_of_asyncpg(
+    def test_the_fence_works_with_asyncpg_pool_connections(
         self, protected: psycopg.Connection[Any], database: Database
     ) -> None:
         async def use() -> None:
@@ -475,7 +477,9 @@ class TestDrivers:
         asyncio.run(use())
         assert content(protected) == [("a", 4)]
 
-    def test_what_is_no_connection_is_refused(self, protected: psycopg.Connection[Any]) -> None:
+    def test_check_rejects_an_argument_that_is_not_a_connection(
+        self, protected: psycopg.Connection[Any]
+    ) -> None:
         for wrong in (protected.cursor(), None, "postgresql://", NEW):
             with pytest.raises(
                 TypeError,

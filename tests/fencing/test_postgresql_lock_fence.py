@@ -1,7 +1,7 @@
-"""A transaction that has passed the check commits before the next holder gets the lock.
+"""PostgreSQLLockFence: a checked transaction ends before the next holder gets the lock.
 
 Each scenario runs at all isolation levels, directly and through PgBouncer. The last test plants
-faults in the SQL, and requires a scenario to catch each of them.
+faults in the SQL functions, and requires a scenario to catch each fault.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ else:
     psycopg = pytest.importorskip("psycopg", exc_type=ImportError)
 
 ENDINGS = ["expired", "released", "forced"]
-"""A released lock is granted by a fast path, and the others by ``grant_v1``."""
+"""How a hold ends. The next grant uses a fast path after a release, otherwise ``grant_v1``."""
 
 only_directly = pytest.mark.parametrize("server_kind", ["postgresql18", "postgresql"])
 
@@ -63,7 +63,7 @@ def shop(backend: PostgreSQLLockServer, level: str) -> Iterator[Shop]:
         yield shop
 
 
-# --- the promise
+# --- the guarantee
 
 
 @pytest.mark.parametrize("ending", ["expired", "released"])
@@ -88,7 +88,7 @@ def test_a_release_before_the_commit_does_not_hand_the_lock_to_a_waiter(shop: Sh
     assert waiter.result(timeout=30)  # long before its next keepalive
 
 
-def test_a_waiter_that_asks_before_the_commit_keeps_waiting(shop: Shop) -> None:
+def test_a_waiter_that_polls_before_the_commit_keeps_waiting(shop: Shop) -> None:
     def ask(mode: str) -> bool:
         call = (
             f"SELECT fencedlock.acquire_v1('{shop.key}', NULL, '{shop.name}', 'h', '{mode}', NULL, "
@@ -161,10 +161,10 @@ def test_renewals_and_a_second_check_do_not_wait(shop: Shop) -> None:
 
 @only_directly
 @pytest.mark.parametrize("command", ["VACUUM FULL", "CLUSTER"])
-def test_a_checked_transaction_does_not_hold_up_a_rewrite_of_the_table(
+def test_a_checked_transaction_does_not_block_a_table_rewrite(
     backend: PostgreSQLLockServer, level: str, command: str
 ) -> None:
-    """All renewals would queue up behind the rewrite."""
+    """If the rewrite were blocked, all renewals would queue behind it."""
     with closing(Shop(backend.new_database(), level)) as shop:
         db = shop.checked()
         waits, rewrite = shop.waits_for(db, lambda: rewrite_table(shop, command))
@@ -176,7 +176,7 @@ def test_a_checked_transaction_does_not_hold_up_a_rewrite_of_the_table(
 
 @only_directly
 @pytest.mark.parametrize("command", ["VACUUM FULL", "CLUSTER"])
-def test_a_rewrite_of_the_table_does_not_hide_a_grant_from_an_old_snapshot(
+def test_a_table_rewrite_does_not_hide_a_grant_from_an_old_snapshot(
     backend: PostgreSQLLockServer, level: str, command: str
 ) -> None:
     with closing(Shop(backend.new_database(), level)) as shop:
@@ -197,7 +197,7 @@ def rewrite_table(shop: Shop, command: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_promise_holds_when_the_row_of_the_lock_is_replaced(shop: Shop) -> None:
+def test_fencing_still_works_when_the_lock_row_is_replaced(shop: Shop) -> None:
     era = f"SELECT era FROM fencedlock.locks WHERE key = '{shop.key}'"
     first_era = value(shop.admin, era)
     for _ in range(98):
@@ -216,7 +216,7 @@ def test_the_promise_holds_when_the_row_of_the_lock_is_replaced(shop: Shop) -> N
     assert not shop.next.acquire(blocking=False)
 
 
-def test_a_kept_lock_refuses_its_last_token(shop: Shop) -> None:
+def test_a_token_is_stale_after_release_with_keep(shop: Shop) -> None:
     db = shop.checked()
     shop.lock.release(keep=600)
     with pytest.raises(StaleTokenError, match="nobody holds it"):
@@ -239,7 +239,7 @@ def test_the_token_of_a_detached_lock_passes_until_the_hold_ends(shop: Shop) -> 
         shop.checked()
 
 
-# --- the traps
+# --- edge cases
 
 
 def test_protect_refuses_a_write_after_the_check_was_rolled_back(shop: Shop) -> None:
@@ -259,7 +259,7 @@ def test_protect_refuses_a_write_after_the_check_was_rolled_back(shop: Shop) -> 
     assert shop.count() == 1
 
 
-def test_a_check_in_a_savepoint_that_was_released_stays(shop: Shop) -> None:
+def test_a_check_in_a_released_savepoint_still_blocks_the_next_holder(shop: Shop) -> None:
     db = shop.begin()
     with db.transaction():
         shop.fence.check(db, shop.token)
@@ -267,7 +267,7 @@ def test_a_check_in_a_savepoint_that_was_released_stays(shop: Shop) -> None:
     assert not shop.next.acquire(blocking=False)
 
 
-def test_a_transaction_that_began_before_the_grant_is_told_so(shop: Shop) -> None:
+def test_beginning_before_acquire_fails_only_above_read_committed(shop: Shop) -> None:
     shop.lock.release()
     first, second = shop.begin(), shop.begin()
     token = shop.acquire()
@@ -283,13 +283,13 @@ def test_a_transaction_that_began_before_the_grant_is_told_so(shop: Shop) -> Non
             shop.fence.check(second, new_token)
 
 
-def test_a_holder_that_renews_its_lease_may_pause(shop: Shop) -> None:
+def test_check_sets_the_idle_transaction_timeout_to_ten_leases(shop: Shop) -> None:
     db = shop.checked()
     assert value(db, "SHOW idle_in_transaction_session_timeout") == "100min"  # ten leases
 
 
 @only_directly
-def test_a_transaction_gets_its_lock_again_ahead_of_those_who_wait_for_it(shop: Shop) -> None:
+def test_a_checked_transaction_reacquires_ahead_of_waiters(shop: Shop) -> None:
     db = shop.checked()
     shop.lock.release()
     waiter = shop.start_waiter()
@@ -304,7 +304,7 @@ def test_a_transaction_gets_its_lock_again_ahead_of_those_who_wait_for_it(shop: 
 @only_directly
 @pytest.mark.parametrize("level", [READ_COMMITTED])
 @pytest.mark.parametrize("kind", ["RLock", "FairLock", "Semaphore"])
-def test_a_transaction_also_goes_ahead_of_those_who_wait_inside_its_process(
+def test_a_checked_transaction_reacquires_ahead_of_local_waiters(
     shop: Shop, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shop.client._state.backend, "waiters_per_queue", 1)
@@ -322,7 +322,7 @@ def test_a_transaction_also_goes_ahead_of_those_who_wait_inside_its_process(
         each.result(60)
 
 
-def test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again(shop: Shop) -> None:
+def test_a_second_checked_transaction_prevents_reacquiring(shop: Shop) -> None:
     other = shop.threads.submit(shop.checked).result()
     shop.checked()
     shop.lock.release()
@@ -332,7 +332,7 @@ def test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again(s
 
 
 @only_directly
-def test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end(shop: Shop) -> None:
+def test_a_reacquired_token_passes_elsewhere_only_after_the_commit(shop: Shop) -> None:
     db = shop.checked()
     shop.write(db)
     shop.lock.release()
@@ -353,7 +353,7 @@ def test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end(s
             check.result()
 
 
-def test_a_waiter_ends_the_transaction_of_a_frozen_holder(shop: Shop) -> None:
+def test_a_waiter_terminates_the_transaction_of_a_frozen_holder(shop: Shop) -> None:
     shop.change_row("lease_us = 100000")
     db = shop.begin()
     shop.write(db)
@@ -378,7 +378,7 @@ def test_a_renewed_hold_passes_in_a_transaction_that_outlasts_the_lease(shop: Sh
     assert shop.count() == 1
 
 
-# --- counting
+# --- lost updates
 
 
 def lost_updates(server: PostgreSQLLockServer, level: str, *, is_fenced: bool) -> int:
@@ -414,7 +414,7 @@ def test_processes_that_stall_lose_no_update(backend: PostgreSQLLockServer, leve
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["postgresql18"])
-def test_without_the_check_they_lose_updates(backend: PostgreSQLLockServer) -> None:
+def test_processes_that_stall_lose_updates_without_the_check(backend: PostgreSQLLockServer) -> None:
     assert any(lost_updates(backend, READ_COMMITTED, is_fenced=False) for _ in range(5))
 
 
@@ -444,7 +444,7 @@ FAULTS = {
     "a hand-off that ignores checked transactions": Fault(
         [Edit("hand_off_v1", _GATE, "true")],
         READ_COMMITTED,
-        test_a_waiter_that_asks_before_the_commit_keeps_waiting,
+        test_a_waiter_that_polls_before_the_commit_keeps_waiting,
     ),
     "FOR UPDATE after the token is written": Fault(
         [
@@ -473,12 +473,12 @@ FAULTS = {
     "a check that ignores the transaction of its grant": Fault(
         [Edit("check_v1", r"hold\.granted_in IS NOT NULL", "false")],
         REPEATABLE_READ,
-        test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end,
+        test_a_reacquired_token_passes_elsewhere_only_after_the_commit,
     ),
     "a grant in one of two open transactions": Fault(
         [Edit("checks_of_v1", r"count\(\*\) = 1", "true")],
         READ_COMMITTED,
-        test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again,
+        test_a_second_checked_transaction_prevents_reacquiring,
     ),
     "a check that trusts a rewritten table": Fault(
         [Edit("refuse_rewritten_v1", "IF NOT FOUND", "IF false")],

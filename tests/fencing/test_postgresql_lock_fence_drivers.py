@@ -189,7 +189,7 @@ def test_a_check_outside_a_transaction_is_refused(
 
 @pytest.mark.slow
 @each_driver
-def test_a_database_without_locks_is_explained_and_can_be_prepared(
+def test_a_missing_lock_schema_is_reported_and_create_installs_it(
     driver: str, backend: PostgreSQLLockServer, fence: PostgreSQLLockFence
 ) -> None:
     url = backend.new_database()
@@ -215,7 +215,7 @@ def test_a_database_without_locks_is_explained_and_can_be_prepared(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tool", ["psql", "RunSQL", "text"])
-def test_the_ddl_arrives_unchanged_through_the_tools_for_migrations(
+def test_migration_tools_install_the_ddl_unchanged(
     tool: str, backend: PostgreSQLLockServer, connect: Connect
 ) -> None:
     url, ddl = backend.new_database(), PostgreSQLLockFence().ddl()
@@ -254,7 +254,7 @@ def test_the_ddl_needs_neither_a_client_nor_a_driver() -> None:
     assert output == PostgreSQLLockFence().ddl()
 
 
-def test_only_the_thread_with_the_open_transaction_gets_the_lock_again(
+def test_only_the_thread_with_the_open_transaction_can_reacquire(
     backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -277,7 +277,7 @@ def test_only_the_thread_with_the_open_transaction_gets_the_lock_again(
             assert not lock.acquire(timeout=0.05)  # This thread's own transaction has ended.
 
 
-def test_the_requests_of_a_test_share_its_transaction_between_threads(
+def test_threads_sharing_an_outer_test_transaction_can_reacquire(
     backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
 ) -> None:
     from sqlalchemy import NullPool, create_engine
@@ -298,14 +298,15 @@ def test_the_requests_of_a_test_share_its_transaction_between_threads(
             with ThreadPoolExecutor() as threads:
                 tokens.append(threads.submit(request, session).result())
         assert tokens[0] < tokens[1] < tokens[2]
-    with engine.begin() as db, Session(db) as session, ThreadPoolExecutor() as threads:  # no test
+    # An ordinary transaction, unlike a test's outer transaction, is not shared between threads.
+    with engine.begin() as db, Session(db) as session, ThreadPoolExecutor() as threads:
         with client.RLock(name) as token:
             PostgreSQLLockFence(client).check(session, token)
         assert not threads.submit(client.RLock(name).acquire, blocking=False).result()
 
 
 @each_driver
-def test_with_memory_a_held_token_passes_and_an_old_one_is_refused(
+def test_a_memory_token_passes_only_while_the_lock_is_held(
     driver: str, backend: PostgreSQLLockServer, connect: Connect, name: str
 ) -> None:
     client = connect("memory://")
@@ -328,7 +329,7 @@ def test_with_memory_a_held_token_passes_and_an_old_one_is_refused(
     asyncio.run(main())
 
 
-def test_with_memory_a_check_waits_for_the_previous_holder_and_satisfies_protect(
+def test_a_memory_check_waits_for_the_last_holder_and_satisfies_protect(
     backend: PostgreSQLLockServer, connect: Connect, name: str
 ) -> None:
     client = connect("memory://")
@@ -389,7 +390,7 @@ def test_a_terminated_transaction_is_reported_as_a_lost_lock(
     "statement",
     ["with", "within", "nested", "exclusive", "multi", "stack", "async multi", "cancelling"],
 )
-def test_every_statement_reports_a_terminated_transaction(
+def test_every_context_manager_reports_a_terminated_transaction(
     statement: str, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -434,14 +435,14 @@ def test_every_statement_reports_a_terminated_transaction(
 
 @pytest.mark.parametrize("world", ["thread", "task"])
 @pytest.mark.parametrize("has_committed", [False, True])
-def test_a_rollback_is_reported_before_the_commit_unless_other_work_is_done(
+def test_exit_reports_a_rollback_unless_earlier_work_was_committed(
     world: str,
     has_committed: bool,
     backend: PostgreSQLLockServer,
     client: fencedlock.Client,
     name: str,
 ) -> None:
-    """With ATOMIC_REQUESTS, only the commit after the ``with`` statement would fail."""
+    """With ATOMIC_REQUESTS, nothing else would fail until the commit after the ``with`` block."""
 
     def work(token: FencingToken) -> None:
         if has_committed:
@@ -463,7 +464,7 @@ def test_a_rollback_is_reported_before_the_commit_unless_other_work_is_done(
         asyncio.run(main())
 
 
-def test_a_rollback_is_reported_after_another_thread_has_taken_the_same_lock_object(
+def test_a_rollback_is_reported_after_another_thread_acquires_the_lock(
     backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
 ) -> None:
     lock = client.Lock(name)
@@ -481,7 +482,7 @@ def test_a_rollback_is_reported_after_another_thread_has_taken_the_same_lock_obj
         threads.submit(lock.release).result()
 
 
-def test_the_fence_may_have_another_client_than_the_lock(
+def test_the_fence_and_the_lock_may_use_different_clients(
     backend: PostgreSQLLockServer, fence: PostgreSQLLockFence, connect: Connect, name: str
 ) -> None:
     lock = connect(backend.url, ttl=600, namespace="a shop").RLock(name)
@@ -493,7 +494,7 @@ def test_the_fence_may_have_another_client_than_the_lock(
 
 
 @pytest.mark.parametrize("case", ["committed", "another error", "still held"])
-def test_no_other_error_is_reported_as_a_rollback(
+def test_unrelated_database_errors_are_not_reported_as_a_rollback(
     case: str, backend: PostgreSQLLockServer, client: fencedlock.Client, name: str
 ) -> None:
     """After a commit that has succeeded, a retry would do the work twice."""
@@ -533,7 +534,7 @@ def test_another_task_waits_for_the_open_transaction(
     asyncio.run(main())
 
 
-def test_a_loss_after_the_check_is_not_raised(
+def test_losing_the_lock_after_the_check_is_logged_and_not_raised(
     backend: PostgreSQLLockServer,
     client: fencedlock.Client,
     fence: PostgreSQLLockFence,
@@ -546,7 +547,7 @@ def test_a_loss_after_the_check_is_not_raised(
     assert "a fence accepted are valid" in caplog.text
 
 
-def test_a_session_forgets_what_it_has_loaded_before_the_check(
+def test_check_expires_the_objects_that_a_session_has_loaded(
     backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
 ) -> None:
     from sqlalchemy.orm import DeclarativeBase, mapped_column
@@ -573,7 +574,7 @@ def test_a_session_forgets_what_it_has_loaded_before_the_check(
     backend.sql("DROP TABLE shelves")
 
 
-def test_missing_rights_and_a_read_only_transaction_are_explained(
+def test_missing_privileges_and_read_only_transactions_are_explained(
     backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
 ) -> None:
     with backend.connect(autocommit=False) as db, client.Lock(name) as token:
@@ -603,7 +604,7 @@ def test_a_token_of_another_namespace_or_server_is_explained(
             fence.check(db, token)
 
 
-def test_the_default_client_gives_the_namespace(
+def test_a_fence_without_a_client_uses_the_default_clients_namespace(
     backend: PostgreSQLLockServer, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fencedlock._api.connecting._default", None)
@@ -614,11 +615,11 @@ def test_the_default_client_gives_the_namespace(
             fence.check(db, FencingToken(name, 5))
         with fencedlock.configure(backend.url, namespace="default") as first:
             with fencedlock.Lock(name) as token, fencedlock.configure(backend.url):
-                fence.check(db, token)  # with the client of the hold
+                fence.check(db, token)  # This uses the client that acquired the lock.
             assert first.inspect(name).blockers
 
 
-def test_wrong_arguments_are_explained(fence: PostgreSQLLockFence, connect: Connect) -> None:
+def test_invalid_arguments_are_rejected(fence: PostgreSQLLockFence, connect: Connect) -> None:
     from sqlalchemy import NullPool, create_engine
 
     token = FencingToken("stock", 5)

@@ -1,7 +1,7 @@
-"""A transaction that has checked a permit, a reader or a writer ends before its successor enters.
+"""PostgreSQLLockFence with Semaphore and RWLock: a checked transaction blocks the next holder.
 
 The first scenarios run at all isolation levels on each server, and the others at one level on each
-server. The last test plants faults in the SQL, and requires a scenario to catch each of them.
+server. The last test plants faults in the SQL, and requires a scenario to catch each fault.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ else:
     psycopg = pytest.importorskip("psycopg", exc_type=ImportError)
 
 PERMITS, READERS, WRITERS = "permit permit", "read write", "write read"
-"""The role of the holder, and the role of the client that the holder keeps out."""
+"""The role of the holder, followed by the role of the client that the holder blocks."""
 
 SERVERS = ["postgresql18", "postgresql", "pgbouncer"]
 DIRECT = [("postgresql18", READ_COMMITTED), ("postgresql", REPEATABLE_READ)]
@@ -91,13 +91,13 @@ class SharedShop(Shop):
         )
 
     def check(self, token: FencingToken) -> Any:
-        """Return a transaction that has checked the token, and is not this thread's own."""
+        """Return a checked transaction that is not associated with the current thread."""
         db = self.begin()
         contextvars.Context().run(lambda: self.fence.check(db, token))
         return db
 
     def queue(self, lock: Any) -> Future[Any]:
-        """Let another thread wait for the lock, and release it at once."""
+        """Start a thread that waits for the lock, and releases it as soon as it is acquired."""
         before = len(self.other.inspect(self.name).waiters)
         waiter = self.threads.submit(visit, lock)
         eventually(lambda: waiter.done() or len(self.other.inspect(self.name).waiters) > before)
@@ -117,7 +117,7 @@ def shop(backend: PostgreSQLLockServer, level: str, roles: str) -> Iterator[Shar
         yield shop
 
 
-# --- the promise
+# --- the guarantee
 
 
 @everywhere
@@ -145,12 +145,14 @@ def test_a_check_after_the_next_grant_is_refused(shop: SharedShop) -> None:
     "scenario",
     [
         exclusive.test_a_release_before_the_commit_does_not_hand_the_lock_to_a_waiter,
-        exclusive.test_a_check_in_a_savepoint_that_was_released_stays,
+        exclusive.test_a_check_in_a_released_savepoint_still_blocks_the_next_holder,
         exclusive.test_protect_refuses_a_write_after_the_check_was_rolled_back,
-        exclusive.test_a_waiter_ends_the_transaction_of_a_frozen_holder,
+        exclusive.test_a_waiter_terminates_the_transaction_of_a_frozen_holder,
     ],
 )
-def test_as_for_an_exclusive_lock(shop: SharedShop, scenario: Callable[[Shop], None]) -> None:
+def test_exclusive_lock_scenarios_also_pass_for_shared_locks(
+    shop: SharedShop, scenario: Callable[[Shop], None]
+) -> None:
     scenario(shop)
 
 
@@ -169,7 +171,7 @@ def test_renewals_and_a_second_check_do_not_wait(shop: SharedShop) -> None:
 
 @each_server
 @permits
-def test_a_lingering_hold_passes_no_new_check(shop: SharedShop) -> None:
+def test_a_released_permit_is_stale_while_its_transaction_is_open(shop: SharedShop) -> None:
     early = shop.begin()
     shop.checked()
     shop.lock.release()
@@ -180,7 +182,7 @@ def test_a_lingering_hold_passes_no_new_check(shop: SharedShop) -> None:
 
 @each_server
 @permits
-def test_a_check_waits_for_an_uncommitted_end_of_its_hold(shop: SharedShop) -> None:
+def test_a_check_waits_for_an_uncommitted_force_release(shop: SharedShop) -> None:
     db, ender = shop.begin(), shop.connect()
     ender.execute("BEGIN")
     arguments = f"'{shop.key}', {int(shop.token)}, false, fencedlock.now_v1() + 60000000"
@@ -193,7 +195,7 @@ def test_a_check_waits_for_an_uncommitted_end_of_its_hold(shop: SharedShop) -> N
 
 @directly
 @permits
-def test_a_rewrite_of_the_table_neither_waits_nor_hides_the_end_of_a_hold(
+def test_a_table_rewrite_neither_blocks_nor_hides_a_release(
     backend: PostgreSQLLockServer, level: str, roles: str
 ) -> None:
     with closing(SharedShop(backend.new_database(), level, roles)) as shop:
@@ -218,7 +220,7 @@ def rewrite_around_checks(shop: SharedShop) -> None:
 
 @each_server
 @permits
-def test_a_transaction_keeps_all_slots_of_its_permit_and_no_other(shop: SharedShop) -> None:
+def test_a_checked_transaction_blocks_exactly_the_slots_of_its_permit(shop: SharedShop) -> None:
     semaphore = shop.other.Semaphore(shop.name, 4)
     with semaphore.permit(2) as pair:
         assert pair.slots == (1, 2)
@@ -248,7 +250,7 @@ def test_a_token_passes_only_for_its_own_slots(shop: SharedShop) -> None:
 
 @each_server
 @readers
-def test_the_transaction_of_a_reader_keeps_no_reader_out(shop: SharedShop) -> None:
+def test_a_readers_transaction_blocks_writers_but_not_readers(shop: SharedShop) -> None:
     db = shop.checked()
     shop.lock.release()
     with shop.lock_of(shop.other, "read").within(0) as token:
@@ -261,7 +263,7 @@ def test_the_transaction_of_a_reader_keeps_no_reader_out(shop: SharedShop) -> No
 
 @each_server
 @readers
-def test_a_writer_waits_for_the_transaction_of_a_reader_that_left_early(shop: SharedShop) -> None:
+def test_a_writer_waits_for_the_transaction_of_an_earlier_reader(shop: SharedShop) -> None:
     db = shop.checked()
     with shop.lock_of(shop.other, "read") as token:
         assert token == shop.token
@@ -273,7 +275,7 @@ def test_a_writer_waits_for_the_transaction_of_a_reader_that_left_early(shop: Sh
 
 @each_server
 @readers
-def test_a_reader_passes_although_a_later_one_has_left_since_the_snapshot(shop: SharedShop) -> None:
+def test_a_read_token_passes_if_another_reader_left_after_the_snapshot(shop: SharedShop) -> None:
     with shop.lock_of(shop.other, "read"):
         db = shop.begin()
     shop.fence.check(db, shop.token)
@@ -297,13 +299,13 @@ def test_after_a_downgrade_other_readers_wait_for_the_commit(shop: SharedShop) -
         assert waiter.result(60) == read_token
 
 
-# --- acquiring again in one's own transaction
+# --- reacquiring inside a checked transaction
 
 
 @each_server
 @each_role
 @pytest.mark.parametrize("waiter_is_local", [False, True])
-def test_a_loop_in_one_transaction_goes_ahead_of_those_who_wait_for_it(
+def test_a_checked_transaction_reacquires_repeatedly_ahead_of_waiters(
     shop: SharedShop, waiter_is_local: bool
 ) -> None:
     db = shop.checked()
@@ -322,7 +324,7 @@ def test_a_loop_in_one_transaction_goes_ahead_of_those_who_wait_for_it(
 
 @once
 @writers
-def test_the_transaction_of_a_writer_alternates_between_reading_and_writing(
+def test_a_writers_transaction_can_alternate_read_and_write_locks(
     shop: SharedShop,
 ) -> None:
     db = shop.checked()
@@ -335,7 +337,7 @@ def test_the_transaction_of_a_writer_alternates_between_reading_and_writing(
 
 @each_server
 @readers
-def test_two_transactions_read_again_although_a_writer_waits_for_them(shop: SharedShop) -> None:
+def test_two_reader_transactions_reacquire_ahead_of_a_waiting_writer(shop: SharedShop) -> None:
     first = shop.checked()
     with ThreadPoolExecutor(1) as thread:
         thread.submit(enter, shop.lock).result()
@@ -355,7 +357,7 @@ def test_two_transactions_read_again_although_a_writer_waits_for_them(shop: Shar
 @once
 @readers
 @pytest.mark.parametrize("own", [0, 1])
-def test_a_check_counts_for_its_own_client_if_two_clients_read(shop: SharedShop, own: int) -> None:
+def test_a_read_check_is_attributed_to_the_client_that_acquired(shop: SharedShop, own: int) -> None:
     shop.lock.release()
     locks = [shop.lock, shop.lock_of(shop.other, "read")]
     with ThreadPoolExecutor(1) as thread:
@@ -374,19 +376,19 @@ def enter(lock: Any) -> Any:
 
 @each_server
 @pytest.mark.parametrize("roles", [PERMITS, WRITERS])
-def test_a_second_transaction_keeps_the_first_from_acquiring_again(shop: SharedShop) -> None:
-    exclusive.test_a_second_open_transaction_keeps_the_first_from_getting_its_lock_again(shop)
+def test_a_second_checked_transaction_prevents_reacquiring(shop: SharedShop) -> None:
+    exclusive.test_a_second_checked_transaction_prevents_reacquiring(shop)
 
 
 @directly
 @pytest.mark.parametrize("roles", [PERMITS, WRITERS])
-def test_a_token_from_inside_a_transaction_waits_for_it_elsewhere(shop: SharedShop) -> None:
-    exclusive.test_a_token_from_inside_a_transaction_passes_elsewhere_only_after_its_end(shop)
+def test_a_reacquired_token_passes_elsewhere_only_after_the_commit(shop: SharedShop) -> None:
+    exclusive.test_a_reacquired_token_passes_elsewhere_only_after_the_commit(shop)
 
 
 @once
 @writers
-def test_a_reader_waits_for_the_transaction_in_which_its_sponsor_was_granted(
+def test_a_downgraded_token_fails_outside_the_reacquiring_transaction(
     shop: SharedShop,
 ) -> None:
     rw = shop.client.RWLock(shop.name)
@@ -397,14 +399,14 @@ def test_a_reader_waits_for_the_transaction_in_which_its_sponsor_was_granted(
             shop.fence.check(shop.begin(), other_token)  # now the latest transaction of the thread
         token = rw.downgrade()
         db = shop.connect()
-        db.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")  # It fails instead of waiting.
+        db.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")  # The check fails instead of waiting.
         with pytest.raises(psycopg.errors.SerializationFailure, match="misses the previous holder"):
             shop.fence.check(db, token)
 
 
 @once
 @each_role
-def test_the_requests_of_a_test_share_its_transaction_between_threads(shop: SharedShop) -> None:
+def test_threads_sharing_an_outer_test_transaction_can_reacquire(shop: SharedShop) -> None:
     from sqlalchemy import NullPool, create_engine
     from sqlalchemy.orm import Session
 
@@ -433,7 +435,7 @@ def refused_upgrade() -> Any:
 @each_server
 @readers
 @pytest.mark.parametrize("client", ["client", "other"])
-def test_a_transaction_that_has_read_is_refused_the_write_lock(
+def test_upgrading_after_a_read_check_raises_would_deadlock_error(
     shop: SharedShop, client: str
 ) -> None:
     write = shop.lock_of(getattr(shop, client), "write")
@@ -456,7 +458,7 @@ def test_a_transaction_that_has_read_is_refused_the_write_lock(
 @once
 @readers
 @pytest.mark.slow
-def test_an_upgrade_is_refused_behind_a_crowd_in_the_process(shop: SharedShop) -> None:
+def test_an_upgrade_is_refused_behind_many_local_waiters(shop: SharedShop) -> None:
     with ThreadPoolExecutor(70) as crowd, closing(shop.checked()):
         shop.lock.release()
         for _ in range(70):
@@ -478,7 +480,7 @@ def test_a_read_check_that_was_rolled_back_does_not_prevent_writing(shop: Shared
 
 @each_driver
 @pytest.mark.parametrize("server_kind", [any_postgresql()])
-def test_a_task_is_refused_the_upgrade_with_each_driver(
+def test_an_async_upgrade_is_refused_with_each_driver(
     driver: str,
     backend: PostgreSQLLockServer,
     connect: Connect,
@@ -510,12 +512,12 @@ def test_a_task_is_refused_the_upgrade_with_each_driver(
 
 @directly
 @each_role
-def test_one_attempt_ends_a_frozen_transaction(shop: SharedShop) -> None:
+def test_a_nonblocking_acquire_terminates_a_frozen_transaction(shop: SharedShop) -> None:
     db = shop.check(shop.token)
     shop.lock.release()
     assert not shop.next.acquire(blocking=False)
     shop.age_ended_holds()
-    # On a busy machine, the session may need longer to end than the attempt waits.
+    # On a busy machine, the session may take longer to terminate than acquire() waits.
     if not shop.next.acquire(blocking=False):
         eventually(lambda: not shop.other.inspect(shop.name).blockers)
     with pytest.raises(psycopg.Error):
@@ -524,7 +526,7 @@ def test_one_attempt_ends_a_frozen_transaction(shop: SharedShop) -> None:
 
 @once
 @pytest.mark.parametrize("roles", [PERMITS, READERS])
-def test_an_idle_transaction_that_keeps_nobody_out_is_left_alone(shop: SharedShop) -> None:
+def test_an_idle_transaction_that_blocks_nobody_is_not_terminated(shop: SharedShop) -> None:
     db = shop.checked()
     shop.lock.release()
     shop.age_ended_holds()
@@ -536,7 +538,7 @@ def test_an_idle_transaction_that_keeps_nobody_out_is_left_alone(shop: SharedSho
 
 @once
 @pytest.mark.parametrize("roles", [PERMITS, WRITERS])
-def test_a_transaction_may_pause_while_it_has_the_lock_again(shop: SharedShop) -> None:
+def test_an_idle_transaction_is_not_terminated_after_reacquiring(shop: SharedShop) -> None:
     db = shop.checked()
     shop.lock.release()
     shop.age_ended_holds()
@@ -548,12 +550,12 @@ def test_a_transaction_may_pause_while_it_has_the_lock_again(shop: SharedShop) -
     db.execute("COMMIT")
 
 
-# --- seeing and ending a blocker
+# --- inspecting and terminating blockers
 
 
 @directly
 @permits
-def test_the_tools_end_only_the_transactions_of_one_token(
+def test_break_and_force_release_terminate_only_the_tokens_transactions(
     shop: SharedShop, capfd: pytest.CaptureFixture[str]
 ) -> None:
     semaphore, first = shop.other.Semaphore(shop.name, 3), shop.check(shop.token)
@@ -626,7 +628,7 @@ def test_each_driver_checks_the_token_of_a_slot(
 
 
 @pytest.mark.parametrize("server_kind", [any_postgresql()])
-def test_with_memory_a_check_waits_only_for_the_holds_that_exclude_it(
+def test_a_memory_check_waits_only_for_conflicting_holds(
     backend: PostgreSQLLockServer, connect: Connect, name: str
 ) -> None:
     client = connect("memory://")
@@ -691,7 +693,7 @@ FAULTS = {
         Fault(
             [Edit("end_hold_v1", _LINGERS, r"\g<0> AND h.token = h.grant_number")],
             READ_COMMITTED,
-            test_a_writer_waits_for_the_transaction_of_a_reader_that_left_early,
+            test_a_writer_waits_for_the_transaction_of_an_earlier_reader,
         ),
     ),
     "a check without a row lock": (
@@ -699,7 +701,7 @@ FAULTS = {
         Fault(
             [Edit("load_hold_for_check_v1", "FOR KEY SHARE", "")],
             READ_COMMITTED,
-            test_a_check_waits_for_an_uncommitted_end_of_its_hold,
+            test_a_check_waits_for_an_uncommitted_force_release,
         ),
     ),
     "a check that trusts its snapshot": (
@@ -739,7 +741,7 @@ FAULTS = {
         Fault(
             [Edit("grant_shared_v1", "AND is_alone", "")],
             READ_COMMITTED,
-            test_a_second_transaction_keeps_the_first_from_acquiring_again,
+            test_a_second_checked_transaction_prevents_reacquiring,
         ),
     ),
     "a grant that forgets its transaction": (
@@ -747,7 +749,7 @@ FAULTS = {
         Fault(
             [Edit("add_hold_v1", "IS TRUE, p_granted_in", "IS TRUE, NULL")],
             REPEATABLE_READ,
-            test_a_token_from_inside_a_transaction_waits_for_it_elsewhere,
+            test_a_reacquired_token_passes_elsewhere_only_after_the_commit,
         ),
     ),
 }

@@ -1,4 +1,4 @@
-"""A checked transaction of SQLAlchemy or Django does not read from a replica that lags behind."""
+"""A checked SQLAlchemy or Django transaction does not read from a lagging replica."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def engines(urls: dict[str, str]) -> dict[str, Engine]:
 def check(
     request: pytest.FixtureRequest, urls: dict[str, str], connect: Connect, name: str
 ) -> Iterator[Check]:
-    """Checks the token of a held lock, with each kind of fence."""
+    """A function that checks the token of a held lock, parametrized over both kinds of fence."""
     client = connect(urls["primary"], ttl=600)
     fence: Any = PostgreSQLLockFence(client) if request.param == "lock" else SQLAlchemyFence()
     if request.param == "table" and request.cls is TestDjango:
@@ -136,7 +136,7 @@ class TestSQLAlchemy:
             assert session.get_one(Account, "a").balance == 0
 
     @pytest.mark.parametrize("rule", RULES)
-    def test_a_check_on_a_scoped_routing_session_leads_to_the_recipe(
+    def test_the_error_for_a_scoped_routing_session_suggests_a_fix(
         self, engines: dict[str, Engine], check: Check, rule: str
     ) -> None:
         factory: Any = routing(engines["primary"], engines["standby"], rule)
@@ -189,7 +189,7 @@ class TestSQLAlchemy:
             with pytest.raises(ConfigurationError, match=RECIPE):
                 session.execute(text(BALANCE), bind_arguments={"bind": engines["standby"]})
 
-    def test_an_async_session_is_refused_and_the_recipe_works(
+    def test_async_replica_reads_are_refused_and_the_suggested_fix_works(
         self, engines: dict[str, Engine], check: Check
     ) -> None:
         primary = create_async_engine(engines["primary"].url, poolclass=NullPool)
@@ -216,7 +216,7 @@ class TestSQLAlchemy:
             assert connection.scalar(text(BALANCE)) == 2
 
     @pytest.mark.slow
-    def test_the_first_check_of_a_process_finds_the_session(
+    def test_the_first_check_in_a_process_already_guards_the_session(
         self, engines: dict[str, Engine]
     ) -> None:
         urls = [str(engines[name].url) for name in ("primary", "standby")]
@@ -339,7 +339,7 @@ class TestDjango:
             with transaction.atomic(primary):
                 assert accounts.get().balance == 0
 
-    def test_a_router_that_also_reads_from_the_primary_is_refused(
+    def test_a_router_that_alternates_replica_and_primary_is_refused(
         self, aliases: dict[str, str], check: Check
     ) -> None:
         from django.db import transaction
@@ -355,7 +355,7 @@ class TestDjango:
             with pytest.raises(ConfigurationError, match="outdated data"):
                 django_accounts().get()
 
-    def test_an_archive_may_be_read_if_the_router_never_chooses_it(
+    def test_a_database_that_the_router_never_chooses_may_be_read(
         self, aliases: dict[str, str], check: Check
     ) -> None:
         from django.db import transaction
@@ -398,7 +398,7 @@ class TestDjango:
             check(primary)
             assert django_accounts().using(aliases["other"]).get().balance == 0
 
-    def test_the_router_of_the_documentation_loses_no_update(
+    def test_the_documented_router_loses_no_update(
         self, aliases: dict[str, str], check: Check
     ) -> None:
         from django.db import transaction

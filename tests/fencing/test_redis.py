@@ -1,4 +1,4 @@
-"""The fence for data in Redis: writes, scripts and MULTI."""
+"""RedisFence: fenced writes, Lua scripts and MULTI transactions."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def lock(name: str) -> str:
 
 
 class TestWrites:
-    def test_tokens_only_rise(self, data: redis.Redis, fence: RedisFence, lock: str) -> None:
+    def test_set_accepts_equal_or_higher_tokens_and_rejects_lower_tokens(
+        self, data: redis.Redis, fence: RedisFence, lock: str
+    ) -> None:
         big = 1_795_217_931_444_040
         for value in (9, 9, 10, big, big, big + 1):
             fence.set(data, FencingToken(lock, value), lock, str(value))
@@ -62,7 +64,9 @@ class TestWrites:
         with pytest.raises(StaleTokenError):
             fence.set(data, FencingToken(lock, highest - 1), lock, "y")
 
-    def test_set_hset_and_delete(self, data: redis.Redis, fence: RedisFence, lock: str) -> None:
+    def test_set_hset_and_delete_write_unless_the_token_is_stale(
+        self, data: redis.Redis, fence: RedisFence, lock: str
+    ) -> None:
         old, new = FencingToken(lock, 5), FencingToken(lock, 6)
         fence.set(data, new, lock, "x", ttl=50)
         assert 0 < int(data.pttl(lock)) <= 50_000
@@ -78,7 +82,7 @@ class TestWrites:
         assert (data.get(lock), data.hget(f"{lock}/h", "a")) == ("x", "1")
         assert fence.delete(data, new, lock, f"{lock}/h", f"{lock}/none") == 2
 
-    def test_too_much_at_once_is_refused_before_it_is_sent(
+    def test_an_oversized_hset_and_an_empty_delete_are_rejected(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         with pytest.raises(ValueError, match="several"):
@@ -86,7 +90,7 @@ class TestWrites:
         with pytest.raises(ValueError, match="values"):
             fence.delete(data, FencingToken(lock, 5))
 
-    def test_a_resource_takes_the_tokens_of_one_lock_only(
+    def test_a_resource_rejects_the_tokens_of_another_lock(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         fence.set(data, FencingToken(lock, 5), lock, "x")
@@ -98,7 +102,7 @@ class TestWrites:
         ):
             fence.check(pipeline, FencingToken("other", 9), lock)
 
-    def test_a_fence_lives_a_week_after_its_last_use(
+    def test_the_fence_key_lasts_at_least_a_week_after_its_last_use(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         fence.set(data, FencingToken(lock, 5), lock, "x")
@@ -109,7 +113,7 @@ class TestWrites:
             fence.set(data, FencingToken(lock, 5), lock, "x")
             assert int(data.pttl(key)) > then_ms
 
-    def test_a_fence_without_a_ttl_lives_for_ever(
+    def test_the_fence_key_never_expires_with_ttl_none(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         fence.set(data, FencingToken(lock, 5), lock, "x")
@@ -118,11 +122,11 @@ class TestWrites:
         assert data.pttl(for_ever.key(lock)) == -1
 
     @pytest.mark.parametrize("wrong", [0.5, -1, True, "7", float("nan")])
-    def test_bad_settings_are_refused(self, wrong: Any) -> None:
+    def test_an_invalid_fence_ttl_is_rejected(self, wrong: Any) -> None:
         with pytest.raises(ConfigurationError, match="ttl"):
             RedisFence(ttl=wrong)
 
-    def test_what_is_no_client_or_token_is_refused(
+    def test_a_client_or_token_of_the_wrong_type_is_rejected(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         with pytest.raises(TypeError, match="FencingToken"):
@@ -132,7 +136,7 @@ class TestWrites:
                 fence.set(wrong, FencingToken(lock, 5), lock, "x")
         assert repr(fence).startswith("RedisFence('fences/")
 
-    def test_clients_of_two_encodings_see_one_fence(
+    def test_clients_with_different_encodings_share_one_fence(
         self, backend: RedisServer, fence: RedisFence, lock: str
     ) -> None:
         name = f"{lock}/é"
@@ -150,13 +154,13 @@ class TestWrites:
                 fence.check(pipeline, FencingToken("other", 9), name)
 
     @pytest.mark.parametrize("wrong", [0, -1, "5", True], ids=repr)
-    def test_bad_lives_of_values_are_refused(
+    def test_set_rejects_an_invalid_expiry(
         self, data: redis.Redis, fence: RedisFence, lock: str, wrong: Any
     ) -> None:
         with pytest.raises(ValueError, match="ttl"):
             fence.set(data, FencingToken(lock, 5), lock, "x", ttl=wrong)
 
-    def test_a_client_of_valkey_py(
+    def test_the_fence_works_with_a_valkey_py_client(
         self, backend: RedisServer, fence: RedisFence, lock: str
     ) -> None:
         with valkey.Valkey(port=backend.port) as client:
@@ -168,14 +172,14 @@ class TestWrites:
 
 
 class TestScripts:
-    def test_it_sees_its_own_keys_and_arguments(
+    def test_a_script_sees_only_its_own_keys_and_arguments(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         script = fence.script("return {#KEYS, KEYS[1], KEYS[2], #ARGV, ARGV[1]}")
         assert script(data, FencingToken(lock, 5), ["a", "b"], ["x"]) == [2, "a", "b", 1, "x"]
         assert script(data, FencingToken(lock, 5)) == [0]
 
-    def test_a_stale_token_runs_nothing(
+    def test_a_script_does_not_run_with_a_stale_token(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         script = fence.script("return redis.call('INCR', KEYS[1])")
@@ -184,7 +188,7 @@ class TestScripts:
             script(data, FencingToken(lock, 4), [lock])
         assert data.get(lock) == "1"
 
-    def test_its_errors_are_its_own_and_lines_keep_their_numbers(
+    def test_script_errors_keep_their_messages_and_line_numbers(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         with pytest.raises(redis.ResponseError, match=r"user_script:3:"):
@@ -198,7 +202,7 @@ class TestScripts:
         with pytest.raises(redis.ResponseError, match="MINE broke"):
             fence.script("return redis.error_reply('MINE broke')")(data, FencingToken(lock, 5))
 
-    def test_it_survives_a_forgetful_server(
+    def test_a_script_is_reloaded_after_script_flush(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         script = fence.script("return redis.call('INCR', KEYS[1])")
@@ -206,7 +210,9 @@ class TestScripts:
         data.script_flush()
         assert script(data, FencingToken(lock, 5), [lock]) == 2
 
-    def test_many_keys(self, data: redis.Redis, fence: RedisFence, lock: str) -> None:
+    def test_a_script_accepts_many_keys_and_arguments(
+        self, data: redis.Redis, fence: RedisFence, lock: str
+    ) -> None:
         script = fence.script("return {#KEYS, #ARGV}")
         assert script(data, FencingToken(lock, 5), range(20_000), range(20_000)) == [20_000, 20_000]
 
@@ -227,14 +233,16 @@ class TestMulti:
             pipeline.set(token.lock, balance + 1)
             pipeline.execute()
 
-    def test_it_writes_unless_stale(self, data: redis.Redis, fence: RedisFence, lock: str) -> None:
+    def test_a_transaction_writes_unless_the_token_is_stale(
+        self, data: redis.Redis, fence: RedisFence, lock: str
+    ) -> None:
         for value in (5, 5, 6):
             self.transfer(data, fence, FencingToken(lock, value))
         with pytest.raises(StaleTokenError):
             self.transfer(data, fence, FencingToken(lock, 5))
         assert data.get(lock) == "3"
 
-    def test_the_check_claims_the_resource_at_once(
+    def test_check_stores_the_token_without_execute(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         with data.pipeline() as pipeline:
@@ -242,7 +250,7 @@ class TestMulti:
         with pytest.raises(StaleTokenError):
             self.transfer(data, fence, FencingToken(lock, 5))
 
-    def test_whoever_is_overtaken_between_check_and_execute_writes_nothing(
+    def test_a_newer_token_between_check_and_execute_raises_watch_error(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         with pytest.raises(redis.WatchError):
@@ -256,7 +264,7 @@ class TestMulti:
         with pytest.raises(StaleTokenError):
             self.transfer(data, fence, FencingToken(lock, 5))
 
-    def test_whoever_is_overtaken_inside_the_check_is_refused(
+    def test_a_newer_token_during_check_raises_stale_token_error(
         self, data: redis.Redis, fence: RedisFence, lock: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with data.pipeline() as pipeline:
@@ -269,14 +277,14 @@ class TestMulti:
             with pytest.raises(StaleTokenError):
                 fence.check(pipeline, FencingToken(lock, 5))
 
-    def test_the_same_hold_in_two_threads_does_not_disturb_itself(
+    def test_a_write_with_the_same_token_does_not_abort_the_transaction(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         token = FencingToken(lock, 5)
         self.transfer(data, fence, token, lambda: fence.set(data, token, f"{lock}/other", "x"))
         assert data.get(lock) == "1"
 
-    def test_several_resources_in_one_multi(
+    def test_a_second_check_keeps_watching_the_first_resource(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         one, two = FencingToken(lock, 5), FencingToken(f"{lock}/2", 5)
@@ -289,7 +297,7 @@ class TestMulti:
             pipeline.execute()
         assert data.get(f"{lock}/2") is None
 
-    def test_a_check_that_comes_too_late_is_refused(
+    def test_check_requires_an_unused_sync_transaction_pipeline(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
         token = FencingToken(lock, 5)

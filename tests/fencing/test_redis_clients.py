@@ -1,4 +1,4 @@
-"""Redis clients that add a prefix to keys, or that reconnect without an error."""
+"""RedisFence and locks with Redis clients that prefix keys or reconnect silently."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_client_that_changes_the_key_of_the_fence_is_refused(
 
 
 @pytest.mark.parametrize("commands", ["EVAL", "no scripts"])
-def test_other_prefixing_clients_share_the_fence_of_plain_clients(
+def test_clients_that_do_not_prefix_evalsha_share_the_plain_fence(
     raw: redis.Redis, name: str, commands: str
 ) -> None:
     cls = prefixing(redis.Redis, "execute_command", commands)
@@ -116,7 +116,7 @@ def test_a_prefixing_pipeline_is_protected_or_refused(
     pool.disconnect()
 
 
-def test_the_client_of_kombu_makes_no_stale_write(
+def test_kombus_prefixing_client_cannot_make_a_stale_write(
     kombu_client: Any, raw: redis.Redis, name: str
 ) -> None:
     assert_writes_are_refused(kombu_client, raw, name)

@@ -32,7 +32,7 @@ def fence(database: Database) -> Iterator[S3Fence]:
         yield S3Fence(client, "shop", database["name"])
 
 
-def test_what_is_refused(fence: S3Fence) -> None:
+def test_put_rejects_stale_tokens_other_locks_and_unfenced_objects(fence: S3Fence) -> None:
     fence.put(OLD, b"one\ntwo")
     assert fence.check(NEW) == fence.check(NEW) == b"one\ntwo"
     fence.put(NEW, b"")
@@ -46,7 +46,7 @@ def test_what_is_refused(fence: S3Fence) -> None:
         fence.put(NEW, b"", "plain")
 
 
-def test_a_writer_that_is_overtaken_is_refused(fence: S3Fence) -> None:
+def test_update_fails_if_a_newer_token_is_checked_concurrently(fence: S3Fence) -> None:
     with pytest.raises(StaleTokenError):  # there is no object yet
         fence.update(OLD, lambda _: fence.check(NEW))
     with pytest.raises(StaleTokenError):
@@ -54,7 +54,7 @@ def test_a_writer_that_is_overtaken_is_refused(fence: S3Fence) -> None:
 
 
 @pytest.mark.parametrize(("attempts", "later"), [(1, 0), (2, 0), (2, RECENT - 1), (1, RECENT)])
-def test_a_lost_response_is_not_stale_and_writes_once(
+def test_an_update_with_a_lost_response_is_applied_exactly_once(
     attempts: int, later: int, fence: S3Fence, database: Database
 ) -> None:
     with (
@@ -85,7 +85,7 @@ def test_a_lost_response_is_not_stale_and_writes_once(
 
 
 @pytest.mark.parametrize("header", ["If-Match", "If-None-Match"])
-def test_a_store_that_ignores_a_condition_is_found_out(header: str, fence: S3Fence) -> None:
+def test_a_store_that_ignores_conditional_headers_is_detected(header: str, fence: S3Fence) -> None:
     def drop(request: Any, **_: object) -> None:
         del request.headers[header]
 
@@ -95,7 +95,7 @@ def test_a_store_that_ignores_a_condition_is_found_out(header: str, fence: S3Fen
     assert fence.get("a") == b""
 
 
-def test_a_write_that_breaks_off_before_its_body_changes_nothing(
+def test_an_update_interrupted_before_its_body_is_retried_safely(
     fence: S3Fence, database: Database
 ) -> None:
     fence.put(OLD, b"kept")
@@ -113,12 +113,12 @@ def test_a_write_that_breaks_off_before_its_body_changes_nothing(
     assert fence.get("a") == b"kept!"
 
 
-def test_an_error_of_the_change_is_not_taken_for_a_conflict(fence: S3Fence) -> None:
+def test_an_error_from_the_update_callback_propagates(fence: S3Fence) -> None:
     with pytest.raises(fence._client.exceptions.NoSuchKey):
         fence.update(OLD, lambda _: fence._client.get_object(Bucket="shop", Key="missing"))
 
 
-def test_a_refusal_after_a_lost_response_leaves_the_write_unknown(fence: S3Fence) -> None:
+def test_an_error_after_a_lost_response_reports_an_unknown_outcome(fence: S3Fence) -> None:
     def lose_the_response_and_the_bucket(**_: object) -> None:
         fence._bucket = "gone"
         raise ConnectionClosedError(endpoint_url="")

@@ -94,7 +94,7 @@ def write(db: Connection, fence: PostgreSQLFence, token: FencingToken) -> None:
 
 @pytest.mark.usefixtures("_accounts")
 @pytest.mark.parametrize("table", ["fences", "public.fences"])
-def test_planted_objects_are_not_used(db: Connection, table: str) -> None:
+def test_the_fence_ignores_objects_that_shadow_pg_catalog(db: Connection, table: str) -> None:
     fence = PostgreSQLFence(table, strict=True)
     run(db, "CREATE TABLE events (day int) PARTITION BY RANGE (day)")
     plant(db)
@@ -117,7 +117,7 @@ def test_planted_objects_are_not_used(db: Connection, table: str) -> None:
 
 
 @pytest.mark.usefixtures("_accounts")
-def test_the_triggers_of_the_lock_fence_use_no_planted_objects(db: Connection) -> None:
+def test_lock_fence_triggers_ignore_objects_that_shadow_pg_catalog(db: Connection) -> None:
     fence = PostgreSQLLockFence()
     fence.create(db)
     plant(db)
@@ -132,7 +132,7 @@ def test_the_triggers_of_the_lock_fence_use_no_planted_objects(db: Connection) -
 @pytest.mark.parametrize(
     "name", [name for name, store in STORES.items() if store.database_kind == "postgresql"]
 )
-def test_no_driver_uses_planted_objects(
+def test_every_driver_ignores_objects_that_shadow_pg_catalog(
     name: str, db: Connection, database: Database, open_store: Callable[..., Store]
 ) -> None:
     store = open_store(name, database)
@@ -152,7 +152,7 @@ def test_no_driver_uses_planted_objects(
 
 
 @pytest.mark.usefixtures("_accounts")
-def test_the_search_path_of_the_transaction_stays_as_it_was(db: Connection) -> None:
+def test_protect_and_unprotect_leave_the_search_path_unchanged(db: Connection) -> None:
     with db.transaction():
         run(db, "SET LOCAL search_path = public, other")
         FENCE.protect(db, "accounts")
@@ -163,7 +163,7 @@ def test_the_search_path_of_the_transaction_stays_as_it_was(db: Connection) -> N
 
 @pytest.mark.usefixtures("_accounts")
 @pytest.mark.parametrize("schema", ["own", "pg_temp"])
-def test_a_table_that_hides_the_fence_table_is_refused(db: Connection, schema: str) -> None:
+def test_a_table_that_shadows_the_fence_table_is_refused(db: Connection, schema: str) -> None:
     FENCE.create(db)
     write(db, FENCE, NEW)
     run(db, "CREATE SCHEMA own", "SET search_path = own, public")
@@ -185,7 +185,7 @@ def test_a_temporary_fence_table_is_refused(db: Connection) -> None:
 
 
 @pytest.mark.usefixtures("_accounts")
-def test_protected_data_has_one_fence_table(
+def test_a_protected_table_requires_a_check_in_its_own_fence_table(
     db: Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(db, "CREATE SCHEMA ann", "CREATE SCHEMA bob", "SET search_path = ann, public")

@@ -1,4 +1,4 @@
-"""Under one resource, a fence refuses the earlier holder of a slot, and no other slot's holder."""
+"""Fences track each Semaphore slot separately, even if the slots write to the same resource."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ def assert_fences_each_slot(check: Callable[[FencingToken], object]) -> None:
 
 
 @pytest.mark.parametrize("store_name", STORES)
-def test_in_sql(store_name: str, open_store: Callable[..., Store]) -> None:
+def test_sql_fences_track_each_slot_separately(
+    store_name: str, open_store: Callable[..., Store]
+) -> None:
     store = open_store(store_name)
     store.fence = type(store.fence)(strict=True)
     store.fence.check = partial(store.fence.check, resource="results")
@@ -52,7 +54,7 @@ def test_two_slots_write_a_protected_table_concurrently(open_store: Callable[...
         store.run(f"INSERT INTO history VALUES ({int(token)}, 0)")
 
 
-def test_in_the_middleware_and_a_guard() -> None:
+def test_the_middleware_and_guard_track_each_slot_separately() -> None:
     fence = MonotonicFence()
     service = WSGIFencing(lambda *_: [], fence, resource=lambda _: "results")
     refusals = []
@@ -67,7 +69,7 @@ def test_in_the_middleware_and_a_guard() -> None:
     assert refusals == ["409 Conflict"]
 
 
-def test_in_redis(raw: Any, name: str) -> None:
+def test_redis_fence_tracks_each_slot_separately(raw: Any, name: str) -> None:
     fence = RedisFence()
     assert_fences_each_slot(lambda token: fence.delete(raw, token, name, resource=name))
     with raw.pipeline() as pipeline, pytest.raises(StaleTokenError):
@@ -76,7 +78,9 @@ def test_in_redis(raw: Any, name: str) -> None:
 
 
 @pytest.mark.slow
-def test_in_s3(new_database: Callable[[str], Any], name: str) -> None:
+def test_s3_fence_requires_a_separate_object_per_slot(
+    new_database: Callable[[str], Any], name: str
+) -> None:
     from fencedlock.fencing.s3 import S3Fence
 
     with closing(s3_client(new_database("s3")["port"])) as s3:
@@ -87,7 +91,7 @@ def test_in_s3(new_database: Callable[[str], Any], name: str) -> None:
 
 
 @pytest.mark.slow
-def test_in_mongodb(new_database: Callable[[str], Any]) -> None:
+def test_mongo_fence_tracks_each_slot_separately(new_database: Callable[[str], Any]) -> None:
     from pymongo import MongoClient
 
     from fencedlock.fencing.mongodb import MongoFence
@@ -104,18 +108,18 @@ def test_in_mongodb(new_database: Callable[[str], Any]) -> None:
             )
 
 
-def test_several_tokens_are_checked_one_by_one() -> None:
+def test_check_rejects_a_tuple_of_tokens() -> None:
     with pytest.raises(TypeError, match="for token in tokens"):
         MonotonicFence().check((OLDEST, NEWEST))  # type: ignore[arg-type]
 
 
-def test_a_refusal_counts_for_the_semaphore(client: Client) -> None:
+def test_statistics_count_a_stale_slot_token_under_the_semaphore(client: Client) -> None:
     statistics = client.statistics(["gpus"])
     assert_fences_each_slot(MonotonicFence().check)
     assert statistics._recorder._counts["stale_tokens", "gpus"] == 1
 
 
-def test_a_slot_raises_the_floor_of_its_semaphore(client: Client, name: str) -> None:
+def test_raise_floor_with_a_slot_token_applies_to_the_semaphore(client: Client, name: str) -> None:
     client.raise_floor(FencingToken(slot_name(name, 1), 2**51))
     with client.Semaphore(name, 2).permit() as permit:
         assert int(permit.token) > 2**51

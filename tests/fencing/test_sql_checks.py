@@ -1,4 +1,4 @@
-"""Which tokens a check accepts and refuses. It is the same in every SQL store."""
+"""check() accepts and rejects the same tokens in every SQL fence."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def balance(store: Store) -> int:
 
 
 def fences(store: Store) -> list[tuple[int, str]]:
-    """Return the tokens and locks in the table of fences, in the order of the tokens."""
+    """Return the tokens and lock names in the fence table, ordered by token."""
     store.begin()
     rows = store.run("SELECT token, lock_name FROM fences ORDER BY token")
     store.rollback()
@@ -66,7 +66,7 @@ def test_equal_and_higher_tokens_pass_and_lower_ones_do_not(store: Store) -> Non
     assert fences(store) == [(2**63 - 1, LOCK)]
 
 
-def test_a_claim_without_a_write_refuses_whoever_is_older(store: Store) -> None:
+def test_a_committed_check_without_a_write_makes_older_tokens_stale(store: Store) -> None:
     store.begin()
     store.check(token(7))
     store.commit()
@@ -74,7 +74,7 @@ def test_a_claim_without_a_write_refuses_whoever_is_older(store: Store) -> None:
         write(store, token(6), 1)
 
 
-def test_what_is_rolled_back_is_not_remembered(store: Store) -> None:
+def test_a_rolled_back_check_does_not_store_its_token(store: Store) -> None:
     write(store, token(5), 1)
     store.begin()
     store.check(token(9))
@@ -83,7 +83,7 @@ def test_what_is_rolled_back_is_not_remembered(store: Store) -> None:
     assert fences(store) == [(6, LOCK)]
 
 
-def test_numbers_are_compared_as_numbers(store: Store) -> None:
+def test_tokens_are_compared_numerically(store: Store) -> None:
     write(store, token(9), 1)
     write(store, token(10), 2)
     with pytest.raises(StaleTokenError):
@@ -97,7 +97,7 @@ def test_names_that_look_alike_are_different_resources(store: Store) -> None:
     assert [lock for _, lock in fences(store)] == names[::-1]
 
 
-def test_outside_of_a_transaction_it_is_refused(store: Store) -> None:
+def test_a_check_outside_a_transaction_is_rejected(store: Store) -> None:
     store.turn_autocommit_on()
     with pytest.raises(
         ConfigurationError, match=r"outside of a transaction.* check the token first"
@@ -107,7 +107,7 @@ def test_outside_of_a_transaction_it_is_refused(store: Store) -> None:
         store.check(token(1))
 
 
-def test_without_its_table_it_says_what_to_do(store: Store) -> None:
+def test_the_error_for_a_missing_fence_table_says_how_to_create_it(store: Store) -> None:
     store.begin()
     store.run("DROP TABLE fences")
     store.commit()
@@ -119,7 +119,7 @@ def test_without_its_table_it_says_what_to_do(store: Store) -> None:
     store.rollback()
 
 
-def test_with_another_table_it_says_what_to_do(store: Store) -> None:
+def test_a_fence_table_with_the_wrong_columns_is_reported(store: Store) -> None:
     store.begin()
     store.run("DROP TABLE fences")
     store.run("CREATE TABLE fences (resource VARCHAR(100) PRIMARY KEY, token BIGINT NOT NULL)")
@@ -143,7 +143,9 @@ def test_with_another_table_it_says_what_to_do(store: Store) -> None:
     ],
     ids=repr,
 )
-def test_what_is_no_token_is_refused(open_store: Callable[..., Store], wrong: FencingToken) -> None:
+def test_an_invalid_token_raises_type_error(
+    open_store: Callable[..., Store], wrong: FencingToken
+) -> None:
     store = open_store("sqlite3")
     store.begin()
     with pytest.raises(TypeError, match=r"FencingToken|pass a token"):
@@ -152,7 +154,9 @@ def test_what_is_no_token_is_refused(open_store: Callable[..., Store], wrong: Fe
 
 
 @pytest.mark.parametrize("name", ["", "x" * 2601, "nul\0", "\ud800"], ids=ascii)
-def test_what_can_name_no_resource_is_refused(open_store: Callable[..., Store], name: str) -> None:
+def test_invalid_lock_and_resource_names_are_rejected(
+    open_store: Callable[..., Store], name: str
+) -> None:
     store = open_store("sqlite3")
     store.begin()
     with pytest.raises(ConfigurationError, match="a lock's name must"):
@@ -164,7 +168,7 @@ def test_what_can_name_no_resource_is_refused(open_store: Callable[..., Store], 
     store.rollback()
 
 
-def test_a_resource_takes_the_tokens_of_one_lock_only(store: Store) -> None:
+def test_a_resource_rejects_the_tokens_of_another_lock(store: Store) -> None:
     write(store, token(5), 1)
     store.begin()
     store.run(
@@ -184,7 +188,7 @@ def test_a_resource_takes_the_tokens_of_one_lock_only(store: Store) -> None:
     assert fences(store) == [(5, LOCK)]
 
 
-def test_a_row_without_a_lock_takes_the_first_one(store: Store) -> None:
+def test_a_row_without_a_lock_name_adopts_the_first_accepted_lock(store: Store) -> None:
     store.begin()
     store.run(f"INSERT INTO fences (resource, token) VALUES ('{LOCK}', 4)")
     store.commit()
@@ -194,7 +198,7 @@ def test_a_row_without_a_lock_takes_the_first_one(store: Store) -> None:
     assert fences(store) == [(5, LOCK)]
 
 
-def test_the_table_is_made_once(store: Store) -> None:
+def test_create_keeps_an_existing_fence_table(store: Store) -> None:
     write(store, token(5), 1)
     store.create()
     assert fences(store) == [(5, LOCK)]

@@ -1,4 +1,4 @@
-"""What is special about SQLAlchemy: the session's memory, kinds of connections, other databases."""
+"""SQLAlchemyFence: session state, connection types, and the portable SQL fallback."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def engine(database: Database) -> Iterator[Engine]:
 
 
 class TestSession:
-    def test_what_was_read_before_the_check_is_read_again(self, engine: Engine) -> None:
+    def test_check_expires_previously_loaded_objects(self, engine: Engine) -> None:
         with Session(engine, expire_on_commit=False) as ours, Session(engine) as theirs:
             account = ours.get(Account, "a")
             assert account is not None
@@ -53,13 +53,11 @@ class TestSession:
             FENCE.check(ours, NEW)
             assert ours.get_one(Account, "a").balance == 100
 
-    def test_changes_that_a_query_has_written_before_the_check_are_refused(
-        self, engine: Engine
-    ) -> None:
+    def test_changes_autoflushed_before_the_check_are_refused(self, engine: Engine) -> None:
         with Session(engine) as session:
             session.get_one(Account, "a").balance = 7
             session.get_one(Account, "b")
-            session.scalars(select(Account)).all()  # which flushes
+            session.scalars(select(Account)).all()  # The query triggers an autoflush.
             assert not session.dirty
             with pytest.raises(ConfigurationError, match="were changed before check"):
                 FENCE.check(session, NEW)
@@ -78,7 +76,7 @@ class TestSession:
                 FENCE.check(session, NEW)
 
     @pytest.mark.parametrize("is_checked", [False, True])
-    def test_the_rollback_of_another_savepoint_changes_nothing(
+    def test_rolling_back_an_unrelated_savepoint_does_not_affect_check(
         self, engine: Engine, is_checked: bool
     ) -> None:
         with Session(engine) as session:
@@ -105,7 +103,7 @@ class TestSession:
             with pytest.raises(ConfigurationError, match="were changed before check"):
                 FENCE.check(session, NEW)
             session.rollback()
-            session.add(History(token=1, balance=1))  # a new object has read nothing
+            session.add(History(token=1, balance=1))  # A new object holds no stale data.
             FENCE.check(session, NEW)
             session.commit()
             assert session.get(History, 1) is not None
@@ -136,7 +134,7 @@ class TestSession:
             assert len(statements) == 1
             session.rollback()
 
-    def test_a_scoped_session(self, engine: Engine) -> None:
+    def test_check_works_with_a_scoped_session(self, engine: Engine) -> None:
         session = scoped_session(sessionmaker(engine))
         FENCE.check(session, NEW)
         session.commit()
@@ -145,7 +143,7 @@ class TestSession:
         session.remove()
 
     @pytest.mark.usefixtures("engine")
-    def test_an_async_session_and_its_kin(self, database: Database) -> None:
+    def test_check_works_with_async_sessions_and_connections(self, database: Database) -> None:
         async def use() -> None:
             engine = create_async_engine(sqlalchemy_url("postgresql", database, "asyncpg"))
             async with AsyncSession(engine, expire_on_commit=False) as session:
@@ -172,14 +170,14 @@ class TestSession:
 
 
 class TestConnection:
-    def test_in_a_transaction(self, engine: Engine) -> None:
+    def test_check_rejects_a_stale_token_on_a_connection(self, engine: Engine) -> None:
         with engine.begin() as connection:
             FENCE.check(connection, NEW)
         with pytest.raises(StaleTokenError), engine.begin() as connection:
             FENCE.check(connection, OLD)
 
     @pytest.mark.parametrize("how", ["engine", "connection"])
-    def test_in_autocommit_it_is_refused(self, engine: Engine, how: str) -> None:
+    def test_a_check_in_autocommit_mode_is_rejected(self, engine: Engine, how: str) -> None:
         options: dict[str, Any] = {"isolation_level": "AUTOCOMMIT"}
         with (
             engine.execution_options(**options) if how == "engine" else engine
@@ -189,7 +187,7 @@ class TestConnection:
             with pytest.raises(ConfigurationError, match="isolation_level is not AUTOCOMMIT"):
                 FENCE.check(connection, NEW)
 
-    def test_a_driver_without_a_room_in_autocommit_is_refused(
+    def test_a_check_in_autocommit_mode_is_rejected_with_aiomysql(
         self, new_database: Callable[[str], Database]
     ) -> None:
         database = new_database("mysql")
@@ -209,7 +207,7 @@ class TestConnection:
 
         asyncio.run(use())
 
-    def test_in_a_savepoint_of_sqlite_it_is_refused(
+    def test_a_check_in_a_sqlite_savepoint_is_rejected(
         self, new_database: Callable[[str], Database]
     ) -> None:
         """sqlite3 begins the transaction with the savepoint, and the savepoint's end commits it."""
@@ -223,14 +221,14 @@ class TestConnection:
                 FENCE.check(session, NEW)
         engine.dispose()
 
-    def test_what_is_no_connection_is_refused(self, engine: Engine) -> None:
+    def test_check_rejects_an_argument_that_is_not_a_connection(self, engine: Engine) -> None:
         for wrong in (engine, sessionmaker(engine), None):
             with pytest.raises(TypeError, match="takes a Connection, Session or AsyncSession"):
                 FENCE.check(wrong, NEW)  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mysql", "sqlite", "sqlite without BEGIN"])
-def test_sessions_inside_the_transaction_of_a_test(
+def test_check_works_in_a_session_joined_to_an_outer_test_transaction(
     new_database: Callable[[str], Database], kind: str
 ) -> None:
     dialect = kind.partition(" ")[0]
@@ -260,7 +258,7 @@ def test_sessions_inside_the_transaction_of_a_test(
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_protection_is_installed_by_sqlalchemy_too(
+def test_protect_ddl_can_be_executed_through_sqlalchemy(
     engine: Engine, database: Database, driver: str
 ) -> None:
     ddl = PostgreSQLFence()
@@ -280,9 +278,9 @@ def test_protection_is_installed_by_sqlalchemy_too(
 
 
 class TestPortable:
-    """Databases without a fence class of their own get plain SQL.
+    """Databases without a dedicated fence class fall back to portable SQL.
 
-    The tests use PostgreSQL, because only its name tells it apart from such a database.
+    The tests run on PostgreSQL, because the fence selects its SQL only by the dialect name.
     """
 
     @pytest.fixture
@@ -294,7 +292,9 @@ class TestPortable:
             fence.create(connection)
         return fence
 
-    def test_tokens_only_rise(self, engine: Engine, fence: SQLAlchemyFence) -> None:
+    def test_check_rejects_stale_tokens_and_tokens_of_another_lock(
+        self, engine: Engine, fence: SQLAlchemyFence
+    ) -> None:
         for token in (OLD, OLD, NEW):
             with engine.begin() as connection:
                 fence.check(connection, token)
@@ -307,7 +307,7 @@ class TestPortable:
         ):
             fence.check(connection, FencingToken("other", 9), "accounts/a")
 
-    def test_who_inserts_second_takes_the_other_one_s_row(
+    def test_check_updates_a_row_that_was_inserted_concurrently(
         self, engine: Engine, fence: SQLAlchemyFence
     ) -> None:
         """Another connection inserts between our update, which finds no row, and our insert."""
@@ -326,7 +326,7 @@ class TestPortable:
             assert connection.execute(text("SELECT token FROM plain")).all() == [(6,)]
         assert raced
 
-    def test_its_row_is_locked(self, engine: Engine, fence: SQLAlchemyFence) -> None:
+    def test_check_locks_the_fence_row(self, engine: Engine, fence: SQLAlchemyFence) -> None:
         with engine.begin() as connection:
             fence.check(connection, OLD)
         with engine.begin() as connection, engine.begin() as other:
@@ -348,18 +348,18 @@ class TestPortable:
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb", "sqlite", "oracle", "mssql"])
-def test_ddl_for_every_dialect(dialect: str) -> None:
+def test_ddl_returns_create_table_for_every_dialect(dialect: str) -> None:
     ddl = SQLAlchemyFence("fences").ddl(dialect)
     assert ddl.startswith("CREATE TABLE")
     assert all(column in ddl for column in ("resource", "token", "lock_name"))
 
 
-def test_ddl_for_an_unknown_dialect() -> None:
+def test_ddl_rejects_an_unknown_dialect() -> None:
     with pytest.raises(ConfigurationError, match="no dialect 'nonsense'"):
         FENCE.ddl("nonsense")
 
 
-def test_the_ddl_makes_the_table(new_database: Callable[[str], Database]) -> None:
+def test_ddl_creates_a_usable_fence_table(new_database: Callable[[str], Database]) -> None:
     engine = create_engine(sqlalchemy_url("sqlite", new_database("sqlite"), "pysqlite"))
     with engine.begin() as connection:
         connection.execute(text(FENCE.ddl(connection.dialect.name)))
@@ -382,6 +382,6 @@ print("checked")
 """
 
 
-def test_who_uses_no_async_session_needs_no_greenlet() -> None:
+def test_a_sync_check_does_not_require_greenlet() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_GREENLET], capture_output=True, text=True)
     assert done.stdout == "checked\n", done.stderr

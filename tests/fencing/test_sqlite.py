@@ -1,4 +1,4 @@
-"""What is special about SQLite: its ways to begin a transaction, and reads before the check."""
+"""SQLiteFence: transaction modes, reads before the check, and automatic rollbacks."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def connect(tmp_path: Path) -> Any:
 
 
 @pytest.mark.parametrize("level", ["", "IMMEDIATE", "DEFERRED"])
-def test_python_s_own_begin_will_do(connect: Callable[..., sqlite3.Connection], level: str) -> None:
+def test_check_works_in_an_implicit_sqlite3_transaction(
+    connect: Callable[..., sqlite3.Connection], level: str
+) -> None:
     connection, other = connect(isolation_level=level), connect(isolation_level=None)
     FENCE.check(connection, NEW)  # the first statement begins the transaction
     with pytest.raises(sqlite3.OperationalError, match="locked"):
@@ -53,7 +55,9 @@ def test_python_s_own_begin_will_do(connect: Callable[..., sqlite3.Connection], 
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="sqlite3's autocommit came with Python 3.12")
-def test_autocommit_as_of_python_3_12(connect: Callable[..., sqlite3.Connection]) -> None:
+def test_check_respects_the_autocommit_attribute(
+    connect: Callable[..., sqlite3.Connection],
+) -> None:
     connection = connect(autocommit=False)
     FENCE.check(connection, NEW)
     connection.commit()
@@ -61,7 +65,7 @@ def test_autocommit_as_of_python_3_12(connect: Callable[..., sqlite3.Connection]
         FENCE.check(connect(autocommit=True), FencingToken("b", 1))
 
 
-def test_reading_before_the_check_is_named_as_the_cause(
+def test_a_snapshot_conflict_is_reported_as_a_read_before_the_check(
     connect: Callable[..., sqlite3.Connection],
 ) -> None:
     ours, theirs = connect(isolation_level=None), connect(isolation_level=None)
@@ -72,7 +76,7 @@ def test_reading_before_the_check_is_named_as_the_cause(
         FENCE.check(ours, NEW)
 
 
-def test_factories_of_rows_and_texts_do_not_matter(
+def test_check_works_with_custom_row_and_text_factories(
     connect: Callable[..., sqlite3.Connection],
 ) -> None:
     connection = connect()
@@ -85,18 +89,18 @@ def test_factories_of_rows_and_texts_do_not_matter(
         FENCE.check(connection, FencingToken("b", 9), "accounts/a")
 
 
-def test_a_text_in_the_table_is_refused(connect: Callable[..., sqlite3.Connection]) -> None:
+def test_the_token_column_rejects_text(connect: Callable[..., sqlite3.Connection]) -> None:
     with pytest.raises(sqlite3.IntegrityError):
         connect().execute("INSERT INTO fences VALUES ('x', 'many', NULL)")
 
 
 @pytest.mark.parametrize("table", ["", "a b", 'x"', "1x", "a..b", 5])
-def test_bad_names_of_tables_are_refused(table: str) -> None:
+def test_invalid_table_names_are_rejected(table: str) -> None:
     with pytest.raises(ConfigurationError, match="only letters"):
         SQLiteFence(table)
 
 
-def test_another_table_of_an_attached_database(
+def test_the_fence_table_may_be_in_an_attached_database(
     connect: Callable[..., sqlite3.Connection], tmp_path: Path
 ) -> None:
     connection = connect()
@@ -167,7 +171,7 @@ def test_writes_fail_after_sqlite_has_rolled_back(
 
 
 @pytest.mark.parametrize("store_name", [name for name in STORES if "sqlite" in name])
-def test_writes_fail_through_every_driver(
+def test_writes_fail_after_an_automatic_rollback_with_every_driver(
     store_name: str, open_store: Callable[..., Store]
 ) -> None:
     store = open_store(store_name)
@@ -185,7 +189,7 @@ def test_writes_fail_through_every_driver(
 
 
 @pytest.mark.parametrize("store_name", [name for name in STORES if name.endswith("-sqlite")])
-def test_a_framework_does_not_commit_what_was_rolled_back(
+def test_an_orm_commit_fails_after_an_automatic_rollback(
     store_name: str, open_store: Callable[..., Store]
 ) -> None:
     store = open_store(store_name)
@@ -195,7 +199,7 @@ def test_a_framework_does_not_commit_what_was_rolled_back(
         store.run(CONFLICT)
     with pytest.raises(ConfigurationError, match="whole transaction again"):
         store.commit()
-    if not store_name.startswith("django"):  # whose block has ended
+    if not store_name.startswith("django"):  # Django's atomic block has already ended.
         store.rollback()
     store.update(OLD, lambda _: None)
     store.run(WRITE)
@@ -203,7 +207,7 @@ def test_a_framework_does_not_commit_what_was_rolled_back(
 
 @pytest.mark.parametrize("was_refused", [False, True])
 @pytest.mark.parametrize("level", ["", None])
-def test_the_transaction_can_be_run_again(
+def test_a_transaction_can_be_retried_after_an_automatic_rollback(
     connect: Open, level: str | None, was_refused: bool
 ) -> None:
     connection = connect(isolation_level=level)
@@ -220,7 +224,7 @@ def test_the_transaction_can_be_run_again(
 
 
 @pytest.mark.parametrize("other", [{"lock": "audit"}, {"resource": "audit"}], ids=str)
-def test_another_check_does_not_replace_one_that_was_rolled_back(
+def test_a_different_check_does_not_replace_a_rolled_back_check(
     connect: Open, other: dict[str, str]
 ) -> None:
     connection = connect()
@@ -238,8 +242,8 @@ def test_another_check_does_not_replace_one_that_was_rolled_back(
     assert connect().execute("SELECT balance FROM accounts").fetchall() == [(1,)]
 
 
-def test_a_connection_for_several_threads_runs_no_python_in_sqlite(connect: Open) -> None:
-    """A callback would wait for the GIL while another thread holds it and waits for SQLite."""
+def test_a_multithreaded_connection_gets_no_python_callbacks(connect: Open) -> None:
+    """Guards against a deadlock in sqlite3."""
     connection = connect(check_same_thread=False)
     FENCE.check(connection, NEW)
     events: list[str] = []
@@ -253,7 +257,7 @@ def test_a_connection_for_several_threads_runs_no_python_in_sqlite(connect: Open
         FENCE.check(connection, OLD)
 
 
-def test_a_connection_is_tried_in_another_thread_only_once(
+def test_is_open_to_threads_probes_each_connection_only_once(
     connect: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shared, own = connect(check_same_thread=False), connect()
@@ -263,7 +267,7 @@ def test_a_connection_is_tried_in_another_thread_only_once(
         monkeypatch.setattr(sqlite_guard, "_admits_another_thread", None)
 
 
-def test_a_connection_for_several_threads_leaves_the_loss_to_the_release(connect: Open) -> None:
+def test_release_reports_a_lost_lock_with_a_multithreaded_connection(connect: Open) -> None:
     connection = connect(check_same_thread=False)
     with fencedlock.connect("memory://") as client, pytest.raises(fencedlock.LockLostError):
         with client.RLock("shared") as token, connection:
@@ -272,7 +276,7 @@ def test_a_connection_for_several_threads_leaves_the_loss_to_the_release(connect
             connection.execute(WRITE)
 
 
-def test_writes_pass_after_the_lock_was_released(connect: Open) -> None:
+def test_writes_are_allowed_again_after_the_lock_is_released(connect: Open) -> None:
     connection = connect()
     with fencedlock.connect("memory://") as client, client.RLock("undone") as token, connection:
         check_and_undo(connection, token)
@@ -280,7 +284,7 @@ def test_writes_pass_after_the_lock_was_released(connect: Open) -> None:
 
 
 @pytest.mark.parametrize("end", ["COMMIT", "end", "ROLLBACK", "RELEASE a"])
-def test_an_ordinary_transaction_leaves_the_connection_as_it_was(connect: Open, end: str) -> None:
+def test_an_ordinary_transaction_leaves_the_connection_unchanged(connect: Open, end: str) -> None:
     connection = connect()
     traced: list[str] = []
     connection.set_trace_callback(traced.append)
@@ -289,14 +293,14 @@ def test_an_ordinary_transaction_leaves_the_connection_as_it_was(connect: Open, 
     FENCE.check(connection, OLD)
     FENCE.check(connection, NEW)
     with pytest.raises(sqlite3.IntegrityError):
-        connection.execute("INSERT INTO accounts VALUES ('a', 0)")  # undoes only itself
+        connection.execute("INSERT INTO accounts VALUES ('a', 0)")  # The transaction stays open.
     for sql in (WRITE, end, WRITE):
         connection.execute(sql)
     assert traced.count(WRITE) == 2
     assert sys.getrefcount(connection) == references
 
 
-def test_an_interrupt_in_the_guard_stops_the_statement(connect: Open) -> None:
+def test_keyboard_interrupt_in_a_trace_callback_aborts_the_statement(connect: Open) -> None:
     def trace(sql: str) -> None:
         if sql == WRITE:
             raise KeyboardInterrupt

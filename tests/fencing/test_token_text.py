@@ -1,4 +1,4 @@
-"""The text form of a token survives its transports, and does not get past a comparison in SQL."""
+"""str(FencingToken) round-trips through parse(), and can't bypass a token comparison in SQL."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def test_every_token_survives_json(token: FencingToken) -> None:
     assert FencingToken.parse(json.loads(f'"{token}"')) == token
 
 
-def test_it_survives_an_unquoted_environment_variable() -> None:
+def test_a_token_survives_an_unquoted_environment_variable() -> None:
     text = subprocess.check_output(["/bin/sh", "-c", "echo $T"], env={"T": str(AWKWARD)}, text=True)
     assert FencingToken.parse(text) == AWKWARD
 
 
-def test_it_survives_the_arguments_of_a_celery_task() -> None:
+def test_a_token_survives_as_a_celery_task_argument() -> None:
     celery = pytest.importorskip("celery")
     with celery.Celery(broker="memory://", set_as_current=False) as app:
         app.send_task("write", [str(AWKWARD)], queue="tokens")
@@ -42,7 +42,7 @@ def test_it_survives_the_arguments_of_a_celery_task() -> None:
 @pytest.mark.parametrize(
     "text", ["", "5", "5@", "@a", "-5@a", "1@a 2@b", "5@%ff", "5@%zz", f"{MAX_TOKEN + 1}@a"]
 )
-def test_other_text_is_refused(text: str) -> None:
+def test_parse_rejects_malformed_text(text: str) -> None:
     with pytest.raises(ValueError, match="looks like"):
         FencingToken.parse(text)
 

@@ -1,4 +1,4 @@
-"""The locks for frameworks. Those in place of other libraries are in tests/compat."""
+"""``exclusive(busy="retry")`` on a Celery task."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import fencedlock
 
 
-def test_a_busy_task_of_celery_is_retried(client: fencedlock.Client, name: str) -> None:
+def test_a_celery_task_is_retried_if_its_lock_is_busy(client: fencedlock.Client, name: str) -> None:
     app, holder = pytest.importorskip("celery").Celery(set_as_current=False), client.Lock(name)
 
     @app.task(bind=True, on_retry=lambda *_: holder.release())

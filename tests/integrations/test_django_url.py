@@ -1,4 +1,7 @@
-"""``django://`` follows Django's databases. The example project covers the ordinary test runs."""
+"""``django://`` URLs use Django's database settings.
+
+The example project covers the ordinary test runs.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +118,7 @@ class Untidy(TestCase):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
-def test_locks_move_to_the_test_database_and_let_it_be_copied_and_dropped(
+def test_locks_use_the_test_database_without_blocking_clone_or_drop(
     processes: str, project: Project
 ) -> None:
     project.database["TEST"] = {"NAME": f"{project.name}_scratch"}
@@ -155,7 +158,7 @@ class Simple(SimpleTestCase):
 
 
 @pytest.mark.slow
-def test_a_test_without_a_database_does_not_lock_the_real_one(project: Project) -> None:
+def test_a_simpletestcase_cannot_lock_in_the_real_database(project: Project) -> None:
     assert "Ran 1 test" in project.run(WITHOUT_DATABASE, "test", "shop.models")
     assert project.lock_keys() == []
 
@@ -260,6 +263,8 @@ class InOneTransaction(TestCase):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["django://", "memory://"])
-def test_an_atomic_request_is_refused_the_upgrade_to_writing(url: str, project: Project) -> None:
+def test_a_read_to_write_upgrade_in_an_atomic_request_is_rejected(
+    url: str, project: Project
+) -> None:
     project.database["ATOMIC_REQUESTS"] = True
     assert "Ran 2 tests" in project.run(READING_AND_WRITING, "test", "shop.models", url=url)

@@ -1,4 +1,4 @@
-"""Statistics, and what Prometheus and OpenTelemetry make of them."""
+"""``Client.statistics()`` and its export to Prometheus and OpenTelemetry."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_locks_on_postgresql_are_counted(server_of: ServerOf, connect: Connect, 
     assert total(client, "hold_duration_seconds", kind="lock") == 1
 
 
-def test_an_observer_that_locks_blocks_and_raises_harms_nothing(
+def test_an_observer_that_blocks_and_raises_does_not_affect_locks(
     client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(statistics, "MAX_EVENTS", 2)
@@ -117,7 +117,7 @@ def test_opentelemetry_gets_counters_and_a_span_for_a_wait(client: Client, name:
 
 @pytest.fixture
 def prometheus(tmp_path: Path) -> Iterator[Callable[..., Any]]:
-    """Starts a Prometheus that scrapes a job for each client. A long wait is one of 20 s there."""
+    """Starts a Prometheus with a scrape job for each client. LockWaitIsLong fires after 20 s."""
     from prometheus_client import CollectorRegistry, start_http_server
 
     from fencedlock.contrib.prometheus import Collector
@@ -165,7 +165,7 @@ def prometheus(tmp_path: Path) -> Iterator[Callable[..., Any]]:
 
 
 @pytest.mark.slow
-def test_each_alert_fires_in_trouble_only_and_each_panel_has_data(
+def test_alerts_fire_only_on_faults_and_dashboard_panels_have_data(
     prometheus: Callable[..., Any],
     client: Client,
     connect: Connect,
@@ -200,7 +200,7 @@ def test_each_alert_fires_in_trouble_only_and_each_panel_has_data(
         server.freeze()
         lock.lost.wait()
         server.thaw()
-        assert not firing("healthy")  # a refusal counts for all clients of its process
+        assert not firing("healthy")  # a stale token is counted by every client of the process
         fence.check(token)
         fence.check(stale)
     eventually(
@@ -241,13 +241,13 @@ os.wait()
 child = multiprocessing.get_context("fork").Process(target=work)
 child.start()
 child.join()
-os.fork()  # and one that goes on beside its parent
+os.fork()  # a worker that runs concurrently with its parent
 with clients[0].Lock("b"):
     sys.stdin.read()
 """
 
 
-def test_the_counts_of_several_workers_add_up(tmp_path: Path) -> None:
+def test_prometheus_multiprocess_mode_sums_the_counts_of_workers(tmp_path: Path) -> None:
     multiprocess = pytest.importorskip("prometheus_client.multiprocess")
 
     def scraped() -> list[float]:

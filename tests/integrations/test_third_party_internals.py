@@ -1,4 +1,4 @@
-"""The adapters of other packages' private names work, and fail clearly without those names."""
+"""Adapters for private APIs of other packages work, or raise a clear error if an API is gone."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of claims and holds in a process: threads, signals, outages, losses and the end."""
+"""Tests of the client runtime: threads, signals, forks, outages, lost locks and shutdown."""

@@ -1,7 +1,7 @@
-"""Tries every order in which two threads may do the steps of what they do at the same time.
+"""Checks invariants in every interleaving of two threads that share an internal object.
 
-frontrun decides which thread does its next step, down to the single instruction. It needs a process
-of its own: ``frontrun python -m tests.runtime.interleavings``.
+frontrun schedules the threads one instruction at a time. It needs a separate process:
+``frontrun python -m tests.runtime.interleavings``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fencedlock._runtime.scheduler import Scheduler
 
 
 class Race(NamedTuple):
-    """What several threads do with one object, and what is true afterwards in any order."""
+    """Concurrent operations on one object, and the invariant that must hold afterwards."""
 
     make: Callable[[], Any]
     threads: tuple[Callable[[Any], object], ...]
@@ -31,7 +31,7 @@ class Race(NamedTuple):
 
 
 class Target:
-    """Something that the heartbeat serves."""
+    """A stand-in for a hold that the heartbeat renews."""
 
     deadline = 0.0
 
@@ -40,7 +40,7 @@ class Target:
 
 
 class HeartbeatScene:
-    """A heartbeat whose thread is one of those that race."""
+    """A scheduler whose heartbeat thread is played by one of the racing threads."""
 
     def __init__(self) -> None:
         backend: Any = SimpleNamespace(leases_expire=True)
@@ -60,7 +60,7 @@ class HeartbeatScene:
         self.scheduler.plan_wakeup(float("inf"))
 
     def is_awake_in_time(self) -> bool:
-        """Return True if the thread has mail, or sleeps no longer than until the renewal."""
+        """Return True if the thread has a pending message, or wakes in time for the renewal."""
         scheduler = self.scheduler
         return not scheduler._mailbox.empty() or scheduler._wake_at <= self.due
 
@@ -97,7 +97,7 @@ class Names:
 
 
 class UnguardedFloors(Floors):
-    """Loses a floor if two threads raise it at the same time, which has to be found."""
+    """Has a deliberate race that frontrun must find: concurrent updates can lose a floor."""
 
     def lift_all(self, token: int) -> None:
         self.of_all = max(self.of_all, token)
@@ -136,7 +136,7 @@ RACES = {
 
 
 def explored(race: Race) -> Any:
-    """Return what frontrun has found."""
+    """Explore all interleavings of a race, and return frontrun's result."""
     return frontrun.explore(
         setup=race.make, workers=list(race.threads), invariant=race.is_right, reproduce_on_failure=0
     )

@@ -1,4 +1,4 @@
-"""The acquire loop, driven step by step with a clock that stands still between the steps."""
+"""The ``Acquisition`` loop, driven step by step with a fake clock."""
 
 # ruff: noqa: ARG002 - the driver implements abstract methods
 
@@ -63,7 +63,7 @@ def ask_the_test(step: Step) -> Generator[Step, Any, Any]:
 
 
 class Driver(Acquisition):
-    """Suspends at each request and each sleep. The test says what has come of it, and when."""
+    """Suspends at each request and each sleep. The test supplies the outcome and the time."""
 
     claim: Claim
     """The latest claim."""
@@ -77,7 +77,7 @@ class Driver(Acquisition):
         self.steps = self.run()
 
     def step(self, now: float, outcome: Outcome = None) -> Step:
-        """Return the next step, at this time, after this outcome of the last one."""
+        """Resume at time ``now`` with the outcome of the last step, and return the next step."""
         self.now = now
         is_error = isinstance(outcome, Exception)
         resume: Callable[[Any], Step] = self.steps.throw if is_error else self.steps.send
@@ -176,22 +176,22 @@ def queued(at: float, *, recheck_at: float = 100.0) -> Waiting:
     return Waiting(at, 5, recheck_at)
 
 
-def test_a_grant_is_the_end(begin: Begin) -> None:
+def test_a_grant_ends_the_loop(begin: Begin) -> None:
     grant = (7, 9.0, False, False)
     assert begin().end(0, grant) == grant
 
 
-def test_a_busy_lock_is_the_end_for_a_claim_that_may_not_wait(begin: Begin) -> None:
+def test_a_busy_response_ends_a_nonblocking_acquire(begin: Begin) -> None:
     driver = begin(timeout=0)
     assert driver.end(0, Busy()) is None
     assert not driver.claim.may_exist
 
 
-def test_a_claim_that_may_wait_asks_for_a_place(begin: Begin) -> None:
+def test_a_blocking_acquire_joins_the_queue_after_a_busy_response(begin: Begin) -> None:
     assert begin(timeout=8).step(0, Busy()) == Send(join=True, timeout_at=8)
 
 
-def test_a_busy_lock_does_not_unmake_a_packet_without_an_answer(begin: Begin) -> None:
+def test_a_claim_with_a_lost_request_may_exist_despite_a_busy_response(begin: Begin) -> None:
     driver = begin(timeout=0)
     driver.claim.backend_state = types.SimpleNamespace(unanswered=True)
     assert driver.end(0, Busy()) is None
@@ -199,7 +199,7 @@ def test_a_busy_lock_does_not_unmake_a_packet_without_an_answer(begin: Begin) ->
 
 
 @without_keepalives
-def test_a_claim_with_a_place_sleeps_until_its_deadline(begin: Begin) -> None:
+def test_a_queued_claim_sleeps_until_its_timeout(begin: Begin) -> None:
     driver = begin(timeout=4)
     assert driver.step(0, queued(0)) == Sleep(4)
     assert driver.step(3.75) == Sleep(4)
@@ -208,14 +208,14 @@ def test_a_claim_with_a_place_sleeps_until_its_deadline(begin: Begin) -> None:
 
 
 @without_keepalives
-def test_it_asks_again_when_the_lease_of_the_holder_may_have_ended(begin: Begin) -> None:
+def test_a_waiter_polls_when_the_holders_lease_may_have_expired(begin: Begin) -> None:
     driver = begin()
     assert driver.step(0, queued(0, recheck_at=3)) == Sleep(3)
     assert driver.step(3) == Send(join=True, timeout_at=3 + REQUEST_SECONDS)
     assert driver.step(3, queued(3)) == Sleep(SLOW_SECONDS)
 
 
-def test_it_asks_again_when_it_is_told_to(begin: Begin) -> None:
+def test_a_waiter_polls_after_request_poll(begin: Begin) -> None:
     driver = begin()
     driver.step(0, queued(0))
     driver.claim.request_poll()
@@ -230,13 +230,13 @@ def test_a_notification_ends_the_sleep(begin: Begin) -> None:
     assert driver.end(1) == (6, LEASE_SECONDS, True, True)
 
 
-def test_a_notification_that_overtakes_the_response_saves_the_sleep(begin: Begin) -> None:
+def test_a_notification_before_the_response_skips_the_sleep(begin: Begin) -> None:
     driver = begin()
     driver.claim.notified(6, abandoned=False, now=0.0)
     assert driver.end(0, queued(0)) == (6, LEASE_SECONDS, False, True)
 
 
-def test_the_heartbeat_learns_of_a_claim_when_its_first_keepalive_is_due(begin: Begin) -> None:
+def test_keepalives_are_scheduled_only_when_the_first_is_due(begin: Begin) -> None:
     driver = begin()
     assert driver.step(0, queued(0)) == Sleep(KEEPALIVE_SECONDS)
     assert driver.step(KEEPALIVE_SECONDS) == Sleep(SLOW_SECONDS)
@@ -254,11 +254,11 @@ def test_a_long_wait_is_logged_once(begin: Begin) -> None:
 
 
 @without_keepalives
-def test_a_long_wait_counts_from_the_request(begin: Begin) -> None:
+def test_a_long_wait_is_measured_from_the_first_request(begin: Begin) -> None:
     assert begin().step(KEEPALIVE_SECONDS, queued(0)) == Sleep(SLOW_SECONDS)
 
 
-def test_a_claim_that_lost_its_place_is_replaced(begin: Begin) -> None:
+def test_a_claim_dropped_from_the_queue_is_replaced(begin: Begin) -> None:
     driver = begin()
     first = driver.claim
     driver.step(0, queued(0, recheck_at=1))
@@ -269,12 +269,12 @@ def test_a_claim_that_lost_its_place_is_replaced(begin: Begin) -> None:
     assert driver.claim.id != first.id
 
 
-def test_a_claim_without_a_place_can_lose_none(begin: Begin) -> None:
+def test_a_gone_response_to_an_unqueued_claim_raises_backend_error(begin: Begin) -> None:
     with pytest.raises(BackendError, match="unexpectedly reported"):
         begin().step(0, Gone())
 
 
-def test_a_server_that_does_not_answer_is_asked_until_the_deadline(begin: Begin) -> None:
+def test_an_unavailable_server_is_retried_until_the_timeout(begin: Begin) -> None:
     error = BackendUnavailableError("gone")
     driver = begin(timeout=4)
     assert driver.step(0, error) == Pause(PAUSE_SECONDS)
@@ -285,7 +285,7 @@ def test_a_server_that_does_not_answer_is_asked_until_the_deadline(begin: Begin)
     assert caught.value is error
 
 
-def test_without_a_deadline_it_is_asked_until_the_outage_timeout(begin: Begin) -> None:
+def test_acquire_without_a_timeout_retries_until_outage_timeout(begin: Begin) -> None:
     driver = begin()
     driver.step(0, BackendUnavailableError("gone"))
     assert driver.step(1) == Send(join=False, timeout_at=OUTAGE_SECONDS)
@@ -293,7 +293,7 @@ def test_without_a_deadline_it_is_asked_until_the_outage_timeout(begin: Begin) -
         driver.step(OUTAGE_SECONDS, BackendUnavailableError("gone"))
 
 
-def test_an_answer_ends_the_outage(begin: Begin) -> None:
+def test_a_response_resets_the_outage_timeout(begin: Begin) -> None:
     driver = begin()
     driver.step(0, BackendUnavailableError("gone"))
     driver.step(4)
@@ -302,12 +302,12 @@ def test_an_answer_ends_the_outage(begin: Begin) -> None:
     assert driver.step(5) == Send(join=True, timeout_at=4 + OUTAGE_SECONDS)
 
 
-def test_a_claim_that_may_not_wait_raises_at_once(begin: Begin) -> None:
+def test_a_nonblocking_acquire_does_not_retry_an_unavailable_server(begin: Begin) -> None:
     with pytest.raises(BackendUnavailableError):
         begin(timeout=0).step(2, BackendUnavailableError("gone"))
 
 
-def test_the_error_is_that_of_the_last_request_that_had_time(begin: Begin) -> None:
+def test_acquire_raises_the_error_of_the_last_request_not_cut_short(begin: Begin) -> None:
     driver = begin(timeout=1)
     assert isinstance(driver.step(0, BackendUnavailableError("refused")), Pause)
     assert isinstance(driver.step(0.3), Send)

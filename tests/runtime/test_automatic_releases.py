@@ -1,4 +1,4 @@
-"""The library releases a lock for its user only if it is certain, and then it logs the release."""
+"""A lock is released automatically only if it is certainly unused, and the release is logged."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_dropped_exit_method_keeps_the_lock(manager: Any, client: Client, name
     assert_held_until_exit(manager, client, name)
 
 
-def test_a_failed_statement_keeps_another_lock_that_it_has_entered(
+def test_a_failed_enter_does_not_release_another_lock_entered_inside(
     manager: Any, client: Client, name: str
 ) -> None:
     class Refusing(fencedlock.RLock):
@@ -75,7 +75,7 @@ def test_a_failed_statement_keeps_another_lock_that_it_has_entered(
     assert_held_until_exit(manager, client, name)
 
 
-def test_the_release_after_an_interrupted_statement_is_logged(
+def test_the_release_after_an_interrupted_with_block_is_logged(
     manager: Any, client: Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     exit_ = exit_of_statement(manager)
@@ -85,7 +85,7 @@ def test_the_release_after_an_interrupted_statement_is_logged(
     assert f"ended without releasing lock {name!r}" in caplog.text
 
 
-def test_an_ordinary_statement_logs_nothing(
+def test_an_ordinary_with_block_logs_nothing(
     manager: Any, client: Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with manager:

@@ -1,6 +1,4 @@
-"""Background threads. An exception of a signal handler can't keep them from running, and the end of
-the interpreter waits for those that have not begun.
-"""
+"""``Worker`` and ``ThreadPool`` under interrupts, forks and interpreter shutdown."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.waiting import eventually
 
 
-def test_a_worker_begins_wherever_its_start_is_interrupted() -> None:
+def test_a_worker_runs_once_when_an_interrupted_start_is_retried() -> None:
     for number in range(1, 100):
         began, go = threading.Event(), threading.Event()
         runs: list[int] = []
@@ -54,7 +52,7 @@ def test_a_worker_begins_wherever_its_start_is_interrupted() -> None:
     assert number > 1
 
 
-def test_what_a_worker_belongs_to_is_freed_without_a_collection() -> None:
+def test_a_finished_worker_has_no_reference_cycle_with_its_owner() -> None:
     """Otherwise, a connection that an interrupt drops would stay open until the next collection."""
 
     class Dial:
@@ -76,12 +74,12 @@ def test_what_a_worker_belongs_to_is_freed_without_a_collection() -> None:
         gc.enable()
 
 
-def test_nobody_waits_for_a_worker_that_never_began() -> None:
+def test_wait_returns_true_for_a_worker_that_never_started() -> None:
     assert Worker(lambda: None, "worker").wait(20)
 
 
 class Late:
-    """Threads of the interpreter that begin when the test says so."""
+    """Delays the start of worker threads until the test sets ``may_begin``."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.may_begin, self.asked, start = threading.Event(), 0, _thread.start_new_thread
@@ -94,12 +92,12 @@ class Late:
             self.asked += 1
             return start(begin, ())
 
-        # What a worker calls, and not what threading.Thread calls.
+        # Patch only Worker, so that threading.Thread still starts normally.
         monkeypatch.setattr(threads, "_thread", SimpleNamespace(start_new_thread=late))
         monkeypatch.setattr(threads, "_ending", False)
 
 
-def test_the_end_waits_for_threads_that_have_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interpreter_shutdown_waits_for_starting_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     late, worked = Late(monkeypatch), threading.Event()
     worker = Worker(worked.set, "worker")
     worker.start()
@@ -116,7 +114,7 @@ def test_the_end_waits_for_threads_that_have_not_begun(monkeypatch: pytest.Monke
     assert not threads._starting
 
 
-def test_at_the_end_no_worker_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_start_raises_during_interpreter_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     late = Late(monkeypatch)
     monkeypatch.setattr(threads, "_ending", True)
     with pytest.raises(RuntimeError, match="the interpreter is shutting down"):
@@ -125,10 +123,10 @@ def test_at_the_end_no_worker_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not threads._starting
 
 
-def test_at_the_end_only_threads_that_are_waited_for_write_to_the_log(
+def test_daemon_threads_do_not_log_during_interpreter_shutdown(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A thread that is stopped while it writes to stderr makes the interpreter abort."""
+    """This guards against an abort of the interpreter."""
     logger = logging.getLogger("fencedlock")
 
     def write(daemon: bool, words: str) -> None:
@@ -143,7 +141,7 @@ def test_at_the_end_only_threads_that_are_waited_for_write_to_the_log(
     assert caplog.messages == ["a daemon thread before the end", "another thread at the end"]
 
 
-def test_a_copy_does_not_wait_for_threads_that_its_original_was_about_to_start(
+def test_a_forked_child_does_not_wait_for_its_parents_starting_threads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     late = Late(monkeypatch)
@@ -159,14 +157,14 @@ def test_a_copy_does_not_wait_for_threads_that_its_original_was_about_to_start(
     assert not threads._starting
 
 
-def test_a_pool_makes_each_later_call_wherever_a_call_is_interrupted() -> None:
+def test_a_thread_pool_stays_usable_after_an_interrupted_begin() -> None:
     for number in range(1, 1000):
         pool = ThreadPool(2, "pool")
         for _ in range(2):
             interrupt = Interrupt(number, TimeLimit)
             with suppress(TimeLimit):
                 interrupt.run(lambda pool=pool: pool.begin(bool))  # type: ignore[misc]
-        together_at = threading.Barrier(2)  # both threads are there
+        together_at = threading.Barrier(2)  # passes only if both threads are running
         waits = [pool.submit(partial(together_at.wait, 20)) for _ in range(2)]
         assert sorted(wait() for wait in waits) == [0, 1]
         pool.close()
@@ -176,7 +174,7 @@ def test_a_pool_makes_each_later_call_wherever_a_call_is_interrupted() -> None:
     assert number > 10
 
 
-def test_a_pool_that_is_closed_makes_the_calls_that_it_has() -> None:
+def test_a_closed_thread_pool_finishes_its_pending_calls() -> None:
     pool, go = ThreadPool(2, "pool"), threading.Event()
     made: list[int] = []
     for _ in range(2):
@@ -194,7 +192,7 @@ def test_a_pool_that_is_closed_makes_the_calls_that_it_has() -> None:
     assert all(worker.wait(20) for worker in pool._workers)
 
 
-def test_a_client_may_be_made_while_a_check_looks_through_all_clients() -> None:
+def test_connect_is_safe_during_iteration_over_all_clients() -> None:
     with fencedlock.connect("redis://unused") as first:
         looking = iter(all_states)
         seen = [next(looking)]

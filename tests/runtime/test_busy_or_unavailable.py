@@ -57,7 +57,7 @@ def test_a_task_gets_a_free_lock_however_short_its_timeout(
     asyncio.run(take())
 
 
-def test_a_quorum_in_quarantine_is_not_busy(
+def test_acquire_raises_unavailable_for_a_quorum_in_quarantine(
     own_server: Callable[..., Any], connect: Connect
 ) -> None:
     url = own_server("quorum").url.partition("?")[0]
@@ -66,7 +66,7 @@ def test_a_quorum_in_quarantine_is_not_busy(
 
 
 @pytest.mark.parametrize("timeout", [0, 0.2])
-def test_a_quorum_that_goes_silent_before_it_agrees_on_the_token_is_not_busy(
+def test_acquire_raises_if_a_quorum_times_out_agreeing_on_the_token(
     timeout: float,
     own_server: Callable[..., Any],
     connect: Connect,

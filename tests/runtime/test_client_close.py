@@ -1,12 +1,14 @@
-"""Another thread closes the client at any line of a call, and nothing stays on the server."""
+"""``Client.close`` releases locks and cancels waiters, even during a concurrent call."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import math
+import random
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from types import FrameType, SimpleNamespace
@@ -14,6 +16,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 import fencedlock.asyncio
 from fencedlock import Client, FencedLockError
 from fencedlock._core import claims
@@ -26,9 +29,14 @@ from fencedlock._runtime import (
     thread_driver,
     withdrawing,
 )
+from fencedlock._runtime.scheduler import Scheduler
+from tests.runtime import helpers
+from tests.runtime.helpers import CLOSES, suppressed
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
+
+server = helpers.server  # runs a test once on each family of servers
 
 FILES = {
     module.__file__
@@ -50,7 +58,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 
 class Closer(threading.Thread):
-    """Closes the client at the first line at which that was not tried yet."""
+    """Closes the client at the first traced line that no earlier run has tried."""
 
     def __init__(self, client: Client, tried: set[str]) -> None:
         super().__init__(target=client.close)
@@ -64,7 +72,7 @@ class Closer(threading.Thread):
             self.place = place
             self._tried.add(place)
             self.start()
-            self.join(0.05)  # it may have to wait for this thread
+            self.join(0.05)  # close() may have to wait for this thread
         return self.trace
 
 
@@ -101,12 +109,12 @@ def in_tasks(client: Client, name: str, users: int, timeout: float, closer: Clos
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("run", [in_threads, in_tasks])
-def test_closing_at_each_line_leaves_nothing(
+def test_close_at_any_line_leaves_no_holder_or_waiter(
     run: Any, backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_queues, "BATCH_SECONDS", 1.0)
     other, left, numbers = connect(backend.url, ttl=20), [], itertools.count()
-    # Of three users that begin together, two ask the server, and the last one is an heir.
+    # Of three concurrent users, two send requests, and the third gets a direct hand-off.
     for story, users, timeout in (("gives up", 1, 0.03), ("takes turns", 3, 60)):
         tried: set[str] = set()
         while True:
@@ -130,11 +138,13 @@ def test_closing_at_each_line_leaves_nothing(
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("server_kind", ["postgresql18"])
-def test_closing_at_each_line_leaves_nothing_on_postgresql(
+def test_close_at_any_line_leaves_no_holder_or_waiter_on_postgresql(
     backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Tasks are left out. They call the backend in threads, as they do on etcd."""
-    test_closing_at_each_line_leaves_nothing(in_threads, backend, connect, name, monkeypatch)
+    test_close_at_any_line_leaves_no_holder_or_waiter(
+        in_threads, backend, connect, name, monkeypatch
+    )
 
 
 def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
@@ -160,3 +170,154 @@ def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
         pass
     closer.join()
     assert not connect(backend.url).inspect(name).locked
+
+
+def test_close_releases_held_locks_and_cancels_waiters(
+    server: LockServer, client: fencedlock.Client, connect: Connect, name: str
+) -> None:
+    leaving = connect(server.url)
+    held, awaited = leaving.RLock(name), leaving.FairLock(f"{name}/awaited")
+    held.acquire()
+    outcome: list[BaseException] = []
+
+    def wait() -> None:
+        try:
+            awaited.acquire()
+        except fencedlock.AcquireCancelledError as error:
+            outcome.append(error)
+
+    with client.RLock(awaited.name):
+        thread = threading.Thread(target=wait)
+        thread.start()
+        eventually(lambda: client.inspect(awaited.name).waiters)
+        leaving.close()
+        thread.join(10)
+        assert outcome
+        assert client.inspect(awaited.name).waiters == ()
+    assert server.leftovers(name) == set()
+    leaving.close()
+    with pytest.raises(fencedlock.NotOwnedError):
+        held.release()
+    for use in (held.acquire, held.info, lambda: leaving.RLock("x"), lambda: list(leaving.locks())):
+        with pytest.raises(fencedlock.ConfigurationError, match="closed"):
+            use()
+    assert not [
+        thread
+        for thread in threading.enumerate()
+        if thread.name.startswith("fencedlock") and thread in _threads_of(leaving)
+    ]
+
+
+def _threads_of(client: fencedlock.Client) -> list[threading.Thread | None]:
+    return [client._state.scheduler._worker._thread]
+
+
+@pytest.mark.parametrize("when", ["acquire", "begin"])
+def test_close_cancels_an_acquire_that_was_just_granted(
+    when: str,
+    server: LockServer,
+    client: fencedlock.Client,
+    connect: Connect,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The grant has just been received, or has just been registered as a hold."""
+    leaving = connect(server.url)
+    leaving._state.listen(5)
+    lock = leaving.RLock(name)
+    bound = type(leaving._state.entry(name).bound)
+    where = bound if when == "acquire" else Scheduler
+    original, withdraw, believed = getattr(where, when), bound.withdraw, list[Any]()
+
+    def overtaken(*arguments: Any, **options: Any) -> object:
+        answer = original(*arguments, **options)
+        leaving.close()
+        return answer
+
+    def withdrawing(*arguments: Any) -> None:
+        believed.extend(each for each in leaving._state.scheduler.holds() if each.is_active())
+        withdraw(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(bound, "withdraw", withdrawing)
+        patch.setattr(where, when, overtaken)
+        with pytest.raises(fencedlock.AcquireCancelledError, match="closed"):
+            lock.acquire()
+    assert not believed, "who closes has ended the claim while the hold was believed in"
+    assert not lock._is_owned()
+    with client.RLock(name):
+        pass
+
+
+def test_close_before_renewals_are_scheduled_leaves_the_lock_free(
+    server: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = connect(server.url)
+    monkeypatch.setattr(client._state.scheduler, "begin", lambda *_: client.close())
+    with pytest.raises(fencedlock.AcquireCancelledError):
+        client.RLock(name).acquire()
+    assert not connect(server.url).inspect(name).locked
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["thread", "task"])
+def test_close_during_the_first_request_leaves_the_lock_free(
+    kind: str, server: LockServer, connect: Connect, name: str
+) -> None:
+    """A new client does not know the server's time, so it may need two requests."""
+    other, random_ = connect(server.url), random.Random(1)
+
+    def one(number: int) -> None:
+        client = connect(server.url, ttl=20)
+        lock = client.RLock(f"{name}/{number}")
+        thread = threading.Thread(target=suppressed, args=(lock.acquire,))
+        thread.start()
+        time.sleep(random_.uniform(0, 0.004))
+        client.close()
+        thread.join(10)
+        assert not thread.is_alive()
+
+    async def task(number: int) -> None:
+        client = connect(server.url, ttl=20)
+        lock = fencedlock.asyncio.RLock(f"{name}/{number}", client=client)
+        waiting = asyncio.create_task(lock.acquire())
+        await asyncio.sleep(random_.uniform(0.001, 0.005))
+        await client.aclose()
+        done, _ = await asyncio.wait((waiting,), timeout=10)
+        assert done
+        waiting.exception()
+
+    async def tasks() -> None:
+        for number in range(CLOSES):
+            await task(number)
+
+    if kind == "task":
+        asyncio.run(tasks())
+    else:
+        for number in range(CLOSES):
+            one(number)
+    assert [info.name for info in other.locks(f"{name}/")] == []
+
+
+def test_aclose_cancels_a_cancelling_block_and_calls_on_lost(
+    server: LockServer, connect: Connect, name: str
+) -> None:
+    told: list[str] = []
+    client = connect(server.url, ttl=20, on_lost=lambda lock, reason: told.append(reason))
+
+    async def main() -> None:
+        entered = asyncio.Event()
+
+        async def body() -> None:
+            async with fencedlock.asyncio.RLock(name, client=client).cancelling():
+                entered.set()
+                await asyncio.sleep(60)
+
+        task = asyncio.create_task(body())
+        await entered.wait()
+        await client.aclose()
+        with pytest.raises(fencedlock.LockLostError, match="its client was closed"):
+            await task
+
+    asyncio.run(main())
+    eventually(lambda: told == ["its client was closed"])

@@ -1,4 +1,4 @@
-"""The adapters for private names of CPython work, and cope with a release that drops a name."""
+"""The adapters for private CPython APIs work, and handle a version that removes an API."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_the_import_names_a_method_that_rlock_has_lost(missing: str) -> None:
     sys.version_info < (3, 13) or not process.CAN_FORK,
     reason="only forks of Python 3.13 and newer need this",
 )
-def test_python_can_be_told_to_forget_sleeping_threads_after_a_fork() -> None:
+def test_the_fork_hook_that_forgets_sleeping_threads_is_available() -> None:
     assert process._forget_sleeping_threads_in_children()
 
 

@@ -1,4 +1,4 @@
-"""A call to a silent server ends in time, whatever else happens in its process."""
+"""Signals and other tasks do not extend the timeout of a call to an unresponsive server."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def frozen(servers: Any) -> Iterator[None]:
 
 @contextmanager
 def constant_signals() -> Iterator[None]:
-    """Interrupt this thread again and again. Fail if the body ends only after the signals."""
+    """Signal this thread repeatedly. Fail if the block ends only after the signals stop."""
     ended = threading.Event()
     target = threading.get_ident()
     late_at = time.monotonic() + LATE_SECONDS
@@ -77,7 +77,7 @@ def test_signals_do_not_extend_a_timeout(
             CALLS[call](client, held)
 
 
-def test_a_task_does_not_wait_behind_the_requests_of_more_patient_tasks(
+def test_pending_requests_of_other_tasks_do_not_extend_a_timeout(
     own_server: Callable[..., Any], connect: Connect
 ) -> None:
     servers = own_server("cluster")

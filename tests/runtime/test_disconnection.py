@@ -51,7 +51,7 @@ def restart_empty(server: Any, while_down: Callable[[], object]) -> None:
         ),
     ],
 )
-def test_a_holder_learns_of_an_empty_restart(
+def test_on_lost_is_called_soon_after_a_restart_with_data_loss(
     hold: str, world: str, new_server: NewServer, connect: Connect
 ) -> None:
     server = new_server()
@@ -80,7 +80,7 @@ def test_a_holder_learns_of_an_empty_restart(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["sentinel", "cluster", "quorum"])
-def test_a_holder_is_at_risk_as_soon_as_its_servers_are_gone(
+def test_on_at_risk_is_called_soon_after_the_servers_die(
     topology: str, own_server: Callable[..., Any], connect: Connect
 ) -> None:
     server = own_server(topology)
@@ -91,7 +91,7 @@ def test_a_holder_is_at_risk_as_soon_as_its_servers_are_gone(
         assert at_risk.wait(SOON_SECONDS)
 
 
-def test_a_hold_that_the_server_still_has_is_kept(
+def test_a_disconnection_triggers_a_renewal_and_keeps_the_lock(
     server: RedisServer, proxy: NewProxy, connect: Connect, name: str
 ) -> None:
     wire = proxy(server)

@@ -1,15 +1,20 @@
-"""What the child of a fork keeps of its parent."""
+"""After ``os.fork``, the child owns none of its parent's locks, and can use its clients."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+import threading
 
 import pytest
 
+import fencedlock
+from tests.support.any_server import SLOW_POSTGRESQL
+from tests.support.fixture_types import Connect, ServerOf
 from tests.support.programs import ROOT
-from tests.support.servers import RedisServer
+from tests.support.servers import LockServer, RedisServer
+from tests.support.waiting import eventually
 
 FORKED = """
 import gc, os, threading, weakref
@@ -29,11 +34,8 @@ os._exit(seen() is not None)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")
-def test_a_child_of_python_s_own_fork_lets_go_of_threads() -> None:
-    """Thread objects have to live for ever only after a fork in C.
-
-    There their end would kill the child.
-    """
+def test_thread_objects_can_be_collected_after_os_fork() -> None:
+    """The workaround for a crash of the child process is not needed here."""
     assert subprocess.run([sys.executable, "-c", FORKED], check=False, timeout=60).returncode == 0
 
 
@@ -42,7 +44,7 @@ import os, fencedlock
 
 try:
     fencedlock.connect(object())
-except fencedlock.ConfigurationError:  # its traceback keeps the half-made client alive
+except fencedlock.ConfigurationError:  # its traceback keeps the partly initialized client alive
     if not os.fork():
         os._exit(0)
     print(os.wait()[1], end="")
@@ -50,7 +52,7 @@ except fencedlock.ConfigurationError:  # its traceback keeps the half-made clien
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")
-def test_a_fork_does_not_meet_a_client_that_could_not_be_made() -> None:
+def test_fork_after_a_failed_connect_reports_no_error() -> None:
     command = [sys.executable, "-c", REFUSED]
     assert subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=60) == b"0"
 
@@ -116,3 +118,58 @@ def test_no_interrupt_of_the_reset_after_a_fork_leaves_its_mutex_locked() -> Non
         check=False,
     )
     assert ran.returncode == 0, ran.stderr
+
+
+class TestForkWhileHolding:
+    @pytest.fixture(params=["redis", "etcd", SLOW_POSTGRESQL])
+    def server(self, request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
+        """A lock server of each family."""
+        return server_of(request.param)
+
+    def test_a_forked_child_inherits_no_locks_and_can_acquire(
+        self, server: LockServer, client: fencedlock.Client, connect: Connect, name: str
+    ) -> None:
+        observer, cancellation = connect(server.url), fencedlock.Cancellation()
+
+        def wait() -> None:
+            with pytest.raises(fencedlock.AcquireCancelledError):
+                held.acquire(cancel=cancellation)
+
+        held, free = client.RLock(name), client.FairLock(f"{name}/free")
+        with held as token, free:
+            free.release()
+            waiting = threading.Thread(target=wait)
+            waiting.start()
+            eventually(
+                lambda: observer.inspect(name).waiters
+            )  # at the server, not only in the backlog
+            pid = os.fork()
+            if pid == 0:
+                status = 1
+                try:
+                    status = _in_child(held, free)
+                finally:
+                    os._exit(status)
+            cancellation.cancel()
+            waiting.join()
+            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+            assert held.token == token
+            held.ensure_held()
+            assert client.inspect(name).token == int(token)
+            free.acquire()
+        assert server.leftovers(name) == set()
+
+
+def _in_child(held: fencedlock.RLock, free: fencedlock.RLock) -> int:
+    try:
+        held.ensure_held()
+    except fencedlock.NotOwnedError:
+        pass
+    else:
+        return 2
+    if held.acquire(False):
+        return 3
+    if not free.acquire(timeout=10):
+        return 4
+    free.release()
+    return 0

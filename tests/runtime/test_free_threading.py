@@ -91,7 +91,7 @@ def backend_of(client: Client) -> Any:
 
 @pytest.fixture
 def new_hold(connect: Connect, name: str) -> Callable[[], Hold]:
-    """Makes holds that no heartbeat knows."""
+    """Makes holds that are not registered with a heartbeat."""
     lock = connect("memory://").RLock(name)
     with lock:
         hold = lock._handle.own_hold()
@@ -141,9 +141,7 @@ def test_a_claim_that_another_thread_withdraws_leaves_no_hold(connect: Connect, 
         (lock if results[-1] else rival).release()
 
 
-def test_removing_an_ended_hold_spares_the_next_hold_of_its_owner(
-    connect: Connect, name: str
-) -> None:
+def test_removing_an_ended_hold_keeps_the_owners_next_hold(connect: Connect, name: str) -> None:
     lock = connect("memory://").RWLock(name).read
     with ThreadPoolExecutor(1) as owner:
         for race in races_in(Hold.take_from_owner):
@@ -232,7 +230,7 @@ def test_the_heartbeat_checks_redis_connections_that_other_threads_use(client: C
     connections = backend_of(client).connections
     connections._idle.extend([connections._take(60) for _ in range(20)])
     deadline = Deadline(3)
-    with repeating(partial(connections.take_ready, math.inf)):  # takes one and puts it back
+    with repeating(partial(connections.take_ready, math.inf)):  # borrows a connection
         while deadline.left():
             assert not connections.was_disconnected()
 
@@ -255,7 +253,7 @@ def test_an_etcd_request_arrives_during_a_fork_while_other_requests_end() -> Non
 
 
 @free_threaded
-def test_python_copies_a_dict_or_a_set_into_a_list_in_one_step() -> None:
+def test_python_copies_a_dict_or_a_set_into_a_list_atomically() -> None:
     """The heartbeat's schedules and many other places rely on this. It is not true of a deque."""
     mapping = dict.fromkeys(range(100))
     members = set(mapping)
@@ -330,7 +328,7 @@ def test_the_error_for_a_missing_grpcio_names_the_build(monkeypatch: pytest.Monk
 @free_threaded
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory", "redis", "quorum", "cluster", "postgresql"])
-def test_parallel_threads_exclude_each_other_beside_a_busy_heartbeat(
+def test_parallel_threads_exclude_each_other_with_a_busy_heartbeat(
     kind: str,
     own_server: Callable[..., Any],
     connect: Connect,

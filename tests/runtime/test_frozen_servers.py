@@ -1,4 +1,4 @@
-"""The first call of a new client keeps its time limit while all servers are frozen."""
+"""The first call of a new client respects its timeout while all servers are frozen."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def overrun(
 
 
 @pytest.mark.parametrize("deployment", DEPLOYMENTS)
-def test_the_first_call_keeps_its_limit(deployment: str, frozen_url: str) -> None:
+def test_the_first_call_respects_its_timeout(deployment: str, frozen_url: str) -> None:
     calls = CALLS if deployment == "quorum" else CALLS | SHARED_CALLS
     measures = {
         **{name: partial(seconds_in_thread, call) for name, call in calls.items()},
@@ -160,8 +160,8 @@ def test_the_first_call_keeps_its_limit(deployment: str, frozen_url: str) -> Non
     assert not [f"{name}: {result.result()}" for name, result in results if result.result()]
 
 
-def test_slow_sentinels_do_not_extend_the_limit(own_server: Callable[..., Any]) -> None:
-    """They use up most of the time before they name the master, which is frozen."""
+def test_slow_sentinels_do_not_extend_the_timeout(own_server: Callable[..., Any]) -> None:
+    """The sentinels use most of the timeout before they return the frozen master's address."""
     server = own_server("sentinel")
     sentinels = server.service.sentinels
 
@@ -188,7 +188,7 @@ def test_slow_sentinels_do_not_extend_the_limit(own_server: Callable[..., Any]) 
 
 
 @pytest.mark.parametrize("deployment", ["redis", "cluster", "quorum", "etcd", "postgresql"])
-def test_a_crowd_of_tasks_keeps_its_limits(frozen_url: str) -> None:
+def test_many_concurrent_tasks_respect_their_timeouts(frozen_url: str) -> None:
     """There are far more tasks than threads. If each task waited its turn, it would take 30 s.
 
     The margin is wide, because merely running so many tasks takes seconds on a busy machine.

@@ -1,4 +1,4 @@
-"""The heartbeat of a client that holds and awaits nothing does not wake up."""
+"""The heartbeat thread does not wake up while its client has no holders or waiters."""
 
 from __future__ import annotations
 

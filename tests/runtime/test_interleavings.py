@@ -1,4 +1,4 @@
-"""Threads of one client do no harm to each other, whatever the order of their steps."""
+"""Runs ``interleavings.py``, which checks shared client state in every thread interleaving."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytest.importorskip("frontrun", reason="frontrun is not installed")
 
 
 @pytest.mark.slow
-def test_any_order_of_steps_is_right() -> None:
+def test_invariants_hold_in_every_thread_interleaving() -> None:
     program = shutil.which("frontrun", path=sysconfig.get_path("scripts"))
     assert program is not None
     done = subprocess.run(

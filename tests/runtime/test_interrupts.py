@@ -1,6 +1,6 @@
-"""A signal handler raises an exception at any place of a call.
+"""An exception from a signal handler (an interrupt) is safe at any point of a call.
 
-The exception comes out of the call unchanged, and leaves nothing behind, here or on the server.
+The exception propagates unchanged, and leaks nothing in the process or on the server.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def server(
     _servers: dict[str, LockServer],
     short_folder: Path,
 ) -> LockServer:
-    """Lock servers of each kind that clients ask in a way of its own."""
+    """A lock server of each kind that has its own code for sending requests."""
     if request.param == "quorum":
         return shared_server(_servers, short_folder, "quorum")  # type: ignore[no-any-return]
     return server_of(request.param)
@@ -55,7 +55,7 @@ def server(
 def _no_collections() -> Iterator[None]:
     """Turns off the garbage collector.
 
-    It may call a destructor in the middle of anything, and Python ignores an exception in one.
+    A collection can run a finalizer at any point, and Python ignores exceptions in finalizers.
     """
     gc.collect()
     gc.disable()
@@ -72,7 +72,7 @@ class _Stage:
         self.lock = self.client.RLock(name)
         self.theirs = self.other.RLock(name)
         with self.lock:
-            pass  # do what happens only once
+            pass  # run the one-time setup
         with self.theirs:
             pass
 
@@ -129,7 +129,7 @@ class _Stage:
         return is_free(self.other, self.lock.name)
 
     def open_two_connections(self) -> None:
-        """Have a Redis connection for the next call, even while the heartbeat cleans up on one.
+        """Keep a Redis connection free for the next call, even while the heartbeat uses another.
 
         Interrupts of a call that connects have a test of their own.
         """
@@ -185,13 +185,13 @@ CALLS = {
     ],
 )
 @pytest.mark.parametrize("kind", KINDS)
-def test_at_each_place_of_a_call(
+def test_an_interrupt_anywhere_in_a_call_propagates_and_leaks_no_lock(
     call: str, kind: type[BaseException], stage: _Stage, server: LockServer
 ) -> None:
     prepare, act = (getattr(stage, method) for method in CALLS[call])
     faults = []
-    # A call to etcd or to a quorum has hundreds of places. Each kind of exception is raised at its
-    # own part of them.
+    # A call to etcd or to a quorum has hundreds of interruption points. Each kind of exception is
+    # raised at a different subset of the points.
     first, step = (1, 1) if type(server) is RedisServer else (1 + KINDS.index(kind), 3 * len(KINDS))
     for number in range(first, MAX_PLACES, step):
         prepare()
@@ -205,7 +205,7 @@ def test_at_each_place_of_a_call(
             break
         if type(caught) is not kind:
             faults.append(f"{number} {interrupt.where}: {caught!r} came out")
-        if call in ("with", "within", "nested"):  # the statement has left the lock
+        if call in ("with", "within", "nested"):  # the with block releases the lock
             eventually(lambda: not stage.lock._is_owned())
         caught = None
         stage.let_go()
@@ -221,7 +221,9 @@ def test_at_each_place_of_a_call(
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 @pytest.mark.parametrize("is_busy", [False, True], ids=["free", "busy"])
-def test_at_each_place_of_a_multilock(is_busy: bool, stage: _Stage, name: str) -> None:
+def test_an_interrupt_anywhere_in_a_multilock_leaves_no_lock_held(
+    is_busy: bool, stage: _Stage, name: str
+) -> None:
     locks = [stage.client.RLock(f"{name}/{number}") for number in range(4)]
     multi = fencedlock.MultiLock(locks).within(0)
     busy = stage.other.RLock(f"{name}/1")
@@ -252,7 +254,9 @@ def test_at_each_place_of_a_multilock(is_busy: bool, stage: _Stage, name: str) -
 
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 @pytest.mark.parametrize("size", [1, 2], ids=["in the backlog", "as a member"])
-def test_at_each_place_of_a_wait_in_a_local_queue(size: int, stage: _Stage, name: str) -> None:
+def test_an_interrupted_waiter_is_removed_from_the_local_queue(
+    size: int, stage: _Stage, name: str
+) -> None:
     state, lock = stage.client._state, stage.client.FairLock(name)
     state.backend.waiters_per_queue = size
 
@@ -261,7 +265,7 @@ def test_at_each_place_of_a_wait_in_a_local_queue(size: int, stage: _Stage, name
             pass
 
     with ThreadPoolExecutor() as pool, stage.theirs:
-        for count in (1, 2):  # the first one needs no local queue
+        for count in (1, 2):  # the first waiter needs no local queue
             pool.submit(visit)
             eventually(lambda: len(stage.other.inspect(name).waiters) == count)  # noqa: B023
         (queue,) = state.queues._by_key.values()
@@ -294,7 +298,7 @@ def test_an_interrupted_first_waiter_leaves_no_local_queue(stage: _Stage, name: 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("call", ["ping", "was_disconnected"])
-def test_no_connection_stays_lent_to_an_error_that_is_kept(call: str, stage: _Stage) -> None:
+def test_a_stored_interrupt_does_not_leak_a_pooled_connection(call: str, stage: _Stage) -> None:
     """A job queue may keep the error of a job, and thereby the variables of all its frames."""
     backend: Any = stage.client._state.backend
     act = stage.client.ping if call == "ping" else backend.was_disconnected
@@ -320,8 +324,8 @@ class LostByHandlerError(errors.LockLostError):
 
 
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
-def test_the_error_of_a_handlers_own_call_leaves_nothing_held(stage: _Stage) -> None:
-    """The interrupted call may take it for its own error."""
+def test_a_lock_lost_error_from_a_signal_handler_leaves_nothing_held(stage: _Stage) -> None:
+    """The interrupted call may mistake the handler's error for its own."""
     for number in range(1, MAX_PLACES):
         interrupt = Interrupt(number, LostByHandlerError)
         with suppress(LostByHandlerError):
@@ -333,7 +337,9 @@ def test_the_error_of_a_handlers_own_call_leaves_nothing_held(stage: _Stage) -> 
 
 
 @pytest.mark.slow
-def test_at_each_place_of_close(connect: Connect, server: LockServer, name: str) -> None:
+def test_an_interrupted_close_can_be_retried_and_frees_the_lock(
+    connect: Connect, server: LockServer, name: str
+) -> None:
     other = connect(server.url)
     for number in range(1, MAX_PLACES):
         client = connect(server.url, ttl=TTL_SECONDS)
@@ -350,10 +356,12 @@ def test_at_each_place_of_close(connect: Connect, server: LockServer, name: str)
     assert number > 3
 
 
-# redis-py leaves a socket to Python's reference counts if it is interrupted while it connects.
+# If redis-py is interrupted while it connects, only reference counting closes its socket.
 @pytest.mark.filterwarnings("ignore:unclosed <s:ResourceWarning")
 @pytest.mark.slow
-def test_at_each_place_of_the_first_call(connect: Connect, server: LockServer, name: str) -> None:
+def test_an_interrupted_first_acquire_leaves_the_client_usable(
+    connect: Connect, server: LockServer, name: str
+) -> None:
     other = connect(server.url)
     for number in range(1, MAX_PLACES, 1 if type(server) is RedisServer else 5):
         client = connect(server.url, ttl=TTL_SECONDS)
@@ -390,7 +398,7 @@ def _error_of_handler() -> BaseException:
     ],
     ids=["floor", "redirection", "handler"],
 )
-def test_no_generator_that_is_left_early_swallows_an_interrupt(call: Callable[[], object]) -> None:
+def test_no_unfinished_generator_swallows_an_interrupt(call: Callable[[], object]) -> None:
     for number in range(1, 100):
         interrupt = Interrupt(number, TimeLimit)
         try:
@@ -417,7 +425,7 @@ def alarm() -> Iterator[Callable[[type[BaseException]], None]]:
     signal.signal(signal.SIGUSR1, before)
 
 
-def test_a_time_limit_during_connect_is_no_refusal_of_the_url(
+def test_an_interrupt_during_connect_is_not_reported_as_a_bad_url(
     alarm: Callable[[type[BaseException]], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alarm(TimeLimit)
@@ -444,7 +452,7 @@ def _signal_when(condition: Callable[[], object]) -> threading.Thread:
 @pytest.mark.parametrize(
     "kind", [TimeLimit, TimeLimitError, ConnectionError, ValueError, KeyboardInterrupt]
 )
-def test_a_time_limit_ends_a_wait_at_once(
+def test_an_interrupt_ends_a_blocking_acquire_and_removes_the_waiter(
     kind: type[BaseException],
     stage: _Stage,
     name: str,
@@ -466,7 +474,7 @@ def test_a_time_limit_ends_a_wait_at_once(
 @pytest.mark.parametrize(
     "kind", [TimeLimit, TimeLimitError, ConnectionError, ValueError, KeyboardInterrupt]
 )
-def test_a_time_limit_ends_a_call_to_a_silent_server(
+def test_an_interrupt_ends_an_acquire_on_a_frozen_server(
     kind: type[BaseException],
     new_server: NewServer,
     connect: Connect,
@@ -490,14 +498,14 @@ def test_a_time_limit_ends_a_call_to_a_silent_server(
 
 
 @pytest.mark.parametrize("kind", [TimeLimit, TimeLimitError, ConnectionError])
-def test_a_time_limit_ends_the_opening_of_a_connection(
+def test_an_interrupt_while_opening_a_connection_propagates_unchanged(
     kind: type[BaseException],
     own_server: NewServer,
     connect: Connect,
     alarm: Callable[[type[BaseException]], None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """redis-py turns a TimeoutError into one of its own, and that one into another."""
+    """redis-py wraps a TimeoutError in its own exceptions twice."""
     alarm(kind)
     lock = connect(own_server().url).RLock("x")
 
@@ -511,14 +519,16 @@ def test_a_time_limit_ends_the_opening_of_a_connection(
     assert type(caught.value) is kind
 
 
-def test_what_a_body_raises_is_masked_by_nothing(stage: _Stage, name: str) -> None:
+def test_a_failed_release_does_not_mask_the_error_of_the_with_block(
+    stage: _Stage, name: str
+) -> None:
     with pytest.raises(TimeLimit) as caught, stage.lock:
         stage.other.force_release(name)
         raise TimeLimit("of the body")
     assert any("the release also failed: " in note for note in caught.value.__notes__)
 
 
-def test_an_event_that_is_set_while_its_waiter_is_interrupted_hangs_nobody(
+def test_interrupted_waits_on_the_lost_event_do_not_block_a_loss_report(
     stage: _Stage, alarm: Callable[[type[BaseException]], None], name: str
 ) -> None:
     alarm(TimeLimit)
@@ -533,7 +543,7 @@ def test_an_event_that_is_set_while_its_waiter_is_interrupted_hangs_nobody(
         stage.lock.renew()
 
 
-def test_a_handled_time_limit_is_not_taken_for_what_is_raised_later() -> None:
+def test_raised_by_handler_ignores_an_interrupt_that_was_already_caught() -> None:
     def handler(_number: int, _frame: object) -> None:
         raise TimeLimitError
 
@@ -551,7 +561,7 @@ def test_a_handled_time_limit_is_not_taken_for_what_is_raised_later() -> None:
         later()
 
 
-def test_a_time_limit_that_a_library_has_turned_into_its_own_error_is_found() -> None:
+def test_raised_by_handler_finds_an_interrupt_wrapped_by_a_library() -> None:
     def handler(*_: object) -> None:
         raise TimeLimitError
 
@@ -569,7 +579,7 @@ def test_a_time_limit_that_a_library_has_turned_into_its_own_error_is_found() ->
 FIRST_CALLS = """
 import faulthandler, sys, threading
 
-faulthandler.dump_traceback_later(50, exit=True)  # so that a call that hangs is told
+faulthandler.dump_traceback_later(50, exit=True)  # so that a hang prints a traceback
 
 main, imported = threading.get_ident(), []
 
@@ -629,10 +639,7 @@ print(imported)
 
 @pytest.mark.slow
 def test_no_call_imports_anything(server: LockServer) -> None:
-    """An interrupted import can keep the lock of its module.
-
-    Then every other thread that needs the module waits for ever.
-    """
+    """This guards against a hang in Python's import system."""
     ran = subprocess.run(
         [sys.executable, "-c", FIRST_CALLS, server.url],
         capture_output=True,

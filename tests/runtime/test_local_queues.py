@@ -1,4 +1,4 @@
-"""What a local queue concludes from the requests of its members."""
+"""``LocalQueue.knows_lock_is_busy`` relies on the responses and errors of the queue's members."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def crowd() -> Iterator[Crowd]:
         yield Crowd(client)
 
 
-def test_an_error_counts_only_while_a_member_that_got_it_remains(crowd: Crowd) -> None:
+def test_the_backlog_sees_an_error_only_while_a_failed_member_remains(crowd: Crowd) -> None:
     _, first, second = crowd.members
     for member in (first, second):
         crowd.queue.failed(member, BackendUnavailableError("no response"))
@@ -48,6 +48,6 @@ def test_an_error_counts_only_while_a_member_that_got_it_remains(crowd: Crowd) -
     assert crowd.queue.knows_lock_is_busy(crowd.waiter)
 
 
-def test_a_member_whose_place_has_expired_proves_nothing(crowd: Crowd) -> None:
+def test_an_expired_member_does_not_prove_that_the_lock_is_busy(crowd: Crowd) -> None:
     crowd.members[0].alive_until = now_seconds()
     assert not crowd.queue.knows_lock_is_busy(crowd.waiter)

@@ -1,4 +1,4 @@
-"""A signal handler or a finalizer takes a lock, at any place of a call about the same lock.
+"""A signal handler or a finalizer can acquire a lock at any point of a call on the same lock.
 
 The leases are longer than any timeout here, so a handler that waits for the call which it has
 interrupted makes a test fail.
@@ -9,7 +9,9 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+import signal
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -20,21 +22,27 @@ import pytest
 
 import fencedlock
 from fencedlock import Client
+from fencedlock._core.claims import Claim
 from fencedlock._platform.threads import is_service_thread
 from fencedlock._runtime import local_queues, owners
+from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from fencedlock._runtime.thread_driver import ThreadAcquisition
+from tests.runtime import helpers
+from tests.runtime.helpers import CLOSES, suppressed
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Handler
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
+server = helpers.server  # runs a test once on each family of servers
+
 TTL_SECONDS = 300
 PATIENCE_SECONDS = 60
 
 EVERY_PLACE = bool(os.environ.get("FENCEDLOCK_EVERY_PLACE"))
 STEPS = {"memory": 1, "valkey": 1}
-"""The distance between the places that are tried. Other backends have hundreds of places.
+"""The stride between the interruption points that are tried. Other backends have hundreds.
 
 Set ``FENCEDLOCK_EVERY_PLACE=1`` to try them all.
 """
@@ -121,7 +129,9 @@ def stage(backend: LockServer, server_kind: str, connect: Connect, name: str) ->
 
 @pytest.mark.parametrize("kind", ["RLock", "FairLock"])
 @pytest.mark.parametrize("depth", [1, 2])
-def test_a_free_lock_is_taken_without_waiting(kind: str, depth: int, stage: Stage) -> None:
+def test_a_handler_acquires_an_uncontended_lock_without_waiting(
+    kind: str, depth: int, stage: Stage
+) -> None:
     lock = getattr(stage.client, kind)(stage.name)
     visit(lock)
     tokens: list[int] = []
@@ -143,7 +153,7 @@ def test_a_free_lock_is_taken_without_waiting(kind: str, depth: int, stage: Stag
     assert tokens == sorted(tokens)
 
 
-def test_a_single_attempt_succeeds_in_spite_of_a_handler(stage: Stage) -> None:
+def test_a_nonblocking_acquire_succeeds_despite_a_handler(stage: Stage) -> None:
     lock = stage.client.RLock(stage.name)
 
     def act() -> None:
@@ -183,7 +193,7 @@ def test_a_handler_waits_only_for_the_other_holder(kind: str, stage: Stage) -> N
 @pytest.mark.parametrize(
     ("server_kind", "has_member"), [("memory", True), ("valkey", True), ("valkey", False)]
 )
-def test_a_release_to_other_threads_has_one_holder_at_a_time(
+def test_a_handler_during_a_hand_off_preserves_mutual_exclusion(
     has_member: bool, stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first of two threads may wait at the server. The release passes the lock to the next."""
@@ -215,8 +225,8 @@ def test_a_release_to_other_threads_has_one_holder_at_a_time(
 
 @pytest.mark.parametrize("server_kind", ["memory", "valkey"])
 @pytest.mark.parametrize("kind", ["Lock", "permit", "read and write"])
-def test_other_locks_are_never_held_twice(kind: str, stage: Stage) -> None:
-    """They are not reentrant, so the handler finds them busy while the main thread holds them."""
+def test_non_reentrant_locks_are_never_held_twice(kind: str, stage: Stage) -> None:
+    """The handler finds these locks busy while the main thread holds them."""
     first: Any
     second: Any
     if kind == "Lock":
@@ -268,7 +278,7 @@ def test_a_lock_that_the_handler_keeps_is_not_granted_again(stage: Stage) -> Non
 
 
 @pytest.mark.parametrize("server_kind", ["memory", "valkey"])
-def test_a_release_keeps_the_lock_closed_in_spite_of_a_handler(stage: Stage) -> None:
+def test_release_with_keep_blocks_other_clients_despite_a_handler(stage: Stage) -> None:
     for number in itertools.count(1):
         lock = stage.client.RLock(f"{stage.name}/{number}")
 
@@ -305,7 +315,7 @@ def test_a_handler_does_not_hide_a_loss_from_the_release(stage: Stage) -> None:
     assert number > 10
 
 
-# --- handlers beside other waiting threads
+# --- handlers that run while other threads wait
 
 
 def _interrupt_first_sleep(monkeypatch: pytest.MonkeyPatch, handle: Callable[[], object]) -> None:
@@ -419,7 +429,7 @@ def test_a_member_that_is_stuck_in_a_handler_does_not_block_the_backlog(
 # --- finalizers
 
 
-def test_a_finalizer_may_come_while_a_thread_gets_its_owner(
+def test_a_finalizer_can_acquire_while_the_thread_owner_is_created(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     make = owners.ThreadOwner.__init__
@@ -482,7 +492,7 @@ def test_a_finalizer_in_the_heartbeat_does_not_wait(is_busy: bool, stage: Stage)
 
 
 @pytest.mark.parametrize("server_kind", ["valkey"])
-def test_a_callback_may_wait_for_a_lock(stage: Stage) -> None:
+def test_an_on_lost_callback_can_wait_for_a_lock(stage: Stage) -> None:
     seen: list[bool] = []
     busy = stage.other.Lock(f"{stage.name}/busy")
 
@@ -497,3 +507,90 @@ def test_a_callback_may_wait_for_a_lock(stage: Stage) -> None:
             lock.renew()
         eventually(lambda: busy.info().waiters)
     assert eventually(lambda: seen) == [False]
+
+
+# --- handlers that interrupt a call for a different lock
+
+
+# The etcd case with close() is left out: gRPC may block for the whole close timeout of 5 s.
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("server", "closes"),
+    [
+        ("redis", False),
+        ("redis", True),
+        ("etcd", False),
+        pytest.param("postgresql", False, marks=pytest.mark.slow),
+        pytest.param("postgresql", True, marks=pytest.mark.slow),
+    ],
+    indirect=["server"],
+)
+def test_a_handler_does_not_deadlock_with_a_clients_first_call(
+    closes: bool, server: LockServer, connect: Connect, name: str
+) -> None:
+    """The handler must not wait for a thread that needs a mutex held by the interrupted call."""
+    slow: list[float] = []
+
+    def handle(*_: object) -> None:
+        begun = time.monotonic()
+        suppressed(client.close if closes else use)  # the client may be closed already
+        slow.append(time.monotonic() - begun)
+
+    def use() -> None:
+        with client.RLock(f"{name}/handler"):
+            pass
+
+    before = signal.signal(signal.SIGALRM, handle)
+    try:
+        for number in range(CLOSES):
+            client = connect(server.url, ttl=20)
+            lock = client.RLock(name)
+            signal.setitimer(signal.ITIMER_REAL, 0.00003 + number * 2e-5)
+            suppressed(lock.acquire)
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            client.close()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+    assert slow
+    assert max(slow) < CLOSE_SECONDS, "a deadlock ends only with the time limit"
+
+
+@pytest.mark.parametrize("busy_seconds", [0, 3])
+def test_a_handler_can_acquire_while_its_thread_holds_the_client_mutex(
+    busy_seconds: float,
+    server: LockServer,
+    connect: Connect,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The handler interrupts code that has taken the mutex of the client.
+
+    The listener thread and the heartbeat thread both need this mutex.
+    """
+    client, other = connect(server.url, ttl=2), connect(server.url)
+    theirs, in_handler = other.Lock(name), other.Lock(f"{name}/handler")
+    waiting, handled = Claim.waiting, list[str]()
+
+    def handle() -> None:
+        theirs.release()
+        time.sleep(0.2)  # the client is notified of this release
+        threading.Timer(busy_seconds, in_handler.release).start()
+        with client.RLock(in_handler.name):
+            handled.append("done")
+
+    def interrupted(claim: Claim, answer: Any) -> None:
+        if not handled:
+            handled.append("began")
+            handle()
+        waiting(claim, answer)
+
+    theirs.acquire()
+    in_handler.acquire()
+    kept, lock = client.RLock(f"{name}/kept"), client.RLock(name)
+    with kept:
+        monkeypatch.setattr(Claim, "waiting", interrupted)
+        assert lock.acquire(timeout=20)
+        kept.ensure_held()
+    lock.release()
+    assert handled == ["began", "done"]

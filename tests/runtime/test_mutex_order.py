@@ -1,4 +1,4 @@
-"""A thread that has one mutex takes only later ones: see the order in docs/architecture.rst."""
+"""Internal mutexes are acquired in the order that docs/architecture.rst specifies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import queue_up
 
 ORDER = ["Subscriber.turn", "EtcdClaimState", "Leases", "WaiterLeases"]
-"""Under any other mutex, nothing is taken."""
+"""A thread that holds a mutex outside this list must not acquire another mutex."""
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ ORDER = ["Subscriber.turn", "EtcdClaimState", "Leases", "WaiterLeases"]
         SLOW_POSTGRESQL18,
     ],
 )
-def test_mutexes_are_taken_in_one_order(
+def test_mutexes_are_acquired_in_the_documented_order(
     kind: str,
     own_server: Callable[..., Any],
     connect: Connect,
@@ -78,7 +78,7 @@ def test_mutexes_are_taken_in_one_order(
         assert waiter.answer()
         waiter.ask("release", "x")
     client.close()
-    if kind.startswith("postgresql"):  # it has no mutex under which another may be taken
+    if kind.startswith("postgresql"):  # this backend never nests mutexes
         assert "Pool" in {each.name for each in mutexes}
     else:
         assert pairs

@@ -1,4 +1,4 @@
-"""Mutexes and events. An exception of a signal handler can't break them."""
+"""Internal mutexes and ``Event`` stay consistent when a signal handler raises an exception."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SECONDS = 0.5
 
 
 @pytest.mark.parametrize("make", [make_mutex, InterruptibleMutex])
-def test_no_interrupt_leaves_a_mutex_taken(make: Callable[[], Any]) -> None:
+def test_no_interrupt_leaves_a_mutex_locked(make: Callable[[], Any]) -> None:
     mutex, interrupts, ending = make(), 0, threading.Event()
     main = threading.main_thread().ident
     assert main is not None
@@ -26,7 +26,7 @@ def test_no_interrupt_leaves_a_mutex_taken(make: Callable[[], Any]) -> None:
 
     def leave() -> int:
         with mutex:
-            return len("")  # the call ends inside the statement, though the next step is outside
+            return len("")  # the call ends inside the with block, though the next step is outside
 
     def handler(*_: object) -> None:
         nonlocal armed
@@ -83,7 +83,7 @@ def test_two_interrupts_while_entering_do_not_leave_a_mutex_locked(gap: int) -> 
     assert number > 2
 
 
-def test_a_mutex_keeps_others_out_and_lets_its_thread_in_again() -> None:
+def test_an_interruptible_mutex_is_exclusive_and_reentrant() -> None:
     mutex = InterruptibleMutex()
     with mutex, mutex:
         thread_got: list[bool] = []
@@ -95,7 +95,7 @@ def test_a_mutex_keeps_others_out_and_lets_its_thread_in_again() -> None:
     assert not is_owned(mutex)
 
 
-def test_an_event_wakes_all_who_wait() -> None:
+def test_event_set_wakes_all_waiters() -> None:
     event, woken = Event(), []
     threads = [threading.Thread(target=lambda: woken.append(event.wait(20))) for _ in range(5)]
     for thread in threads:
@@ -113,7 +113,7 @@ def test_an_event_wakes_all_who_wait() -> None:
     assert event.wait() is True
 
 
-def test_no_place_of_an_event_s_wait_keeps_others_from_setting_it() -> None:
+def test_an_interrupted_event_wait_leaves_no_waiter() -> None:
     event = Event()
     for number in range(1, 100):
         interrupt = Interrupt(number, TimeLimit)

@@ -1,4 +1,4 @@
-"""Servers that are down, frozen, restarted, full or misconfigured."""
+"""``acquire``, ``renew`` and ``release`` while the server is down, frozen or restarting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import fencedlock
 from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import EXPIRED_REASON, NOT_OURS_REASON
-from fencedlock._core.responses import NotOurs, Renewed
+from fencedlock._core.responses import NotOurs
 from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect, NewContender, NewRedis, NewServer
 from tests.support.proxy import LOSE, Proxy
@@ -29,7 +29,7 @@ def connect_to_dead(
     proxy: Callable[[LockServer], Any],
     connect: Connect,
 ) -> Callable[..., fencedlock.Client]:
-    """Makes a client whose server has gone, is frozen, or is behind a silent network."""
+    """Makes a client whose server is down, is frozen, or is behind a proxy that drops requests."""
     server = new_server()
 
     def make(**settings: float) -> fencedlock.Client:
@@ -50,7 +50,9 @@ def connect_to_dead(
 
 
 class TestDeadServer:
-    def test_a_try_raises(self, connect_to_dead: Callable[..., fencedlock.Client]) -> None:
+    def test_a_nonblocking_acquire_raises_backend_unavailable(
+        self, connect_to_dead: Callable[..., fencedlock.Client]
+    ) -> None:
         lock = connect_to_dead(socket_timeout=0.3).RLock("x")
         begun = time.monotonic()
         with pytest.raises(fencedlock.BackendUnavailableError) as caught:
@@ -60,14 +62,16 @@ class TestDeadServer:
         assert caught.value.lock == "x"
         assert not lock._is_owned()
 
-    def test_a_timeout_is_kept(self, connect_to_dead: Callable[..., fencedlock.Client]) -> None:
+    def test_acquire_raises_after_its_timeout(
+        self, connect_to_dead: Callable[..., fencedlock.Client]
+    ) -> None:
         lock = connect_to_dead().FairLock("x")
         begun = time.monotonic()
         with pytest.raises(fencedlock.BackendUnavailableError):
             lock.acquire(timeout=0.6)
         assert 0.5 <= time.monotonic() - begun < 0.6 + 2
 
-    def test_without_a_timeout_the_outage_timeout_is_kept(
+    def test_acquire_without_a_timeout_raises_after_outage_timeout(
         self, connect_to_dead: Callable[..., fencedlock.Client]
     ) -> None:
         lock = connect_to_dead(outage_timeout=0.6, socket_timeout=0.2).FairLock("x")
@@ -116,7 +120,7 @@ def test_an_idle_connection_that_the_server_closed_is_replaced_at_once(
 
 
 @pytest.mark.slow
-def test_a_restart_with_its_data_within_the_lease_costs_nobody_the_lock(
+def test_a_lock_survives_a_quick_restart_with_persistence(
     own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:
     server = own_server(appendonly="yes", appendfsync="always")
@@ -137,7 +141,7 @@ def test_a_restart_with_its_data_within_the_lease_costs_nobody_the_lock(
     assert waiter.answer() is True
 
 
-def test_a_restart_without_its_data_costs_the_lock_but_no_fence(
+def test_a_restart_with_data_loss_loses_the_lock_but_tokens_increase(
     own_server: NewRedis, connect: Connect
 ) -> None:
     lost: list[str] = []
@@ -160,7 +164,7 @@ def test_a_restart_without_its_data_costs_the_lock_but_no_fence(
 
 
 class TestDownWhileHolding:
-    def test_the_lease_is_unknown_then_lost_and_the_body_is_done_first(
+    def test_the_lock_is_held_until_its_lease_expires_and_exit_raises(
         self, new_server: NewServer, connect: Connect
     ) -> None:
         calls: list[tuple[str, str, str]] = []
@@ -211,7 +215,7 @@ class TestDownWhileHolding:
             lock.renew() if is_manual else lock.lost.wait(60)
         assert eventually(lambda: reasons) == [EXPIRED_REASON]
 
-    def test_the_error_of_the_body_is_not_replaced(
+    def test_a_loss_does_not_mask_the_error_of_the_with_block(
         self, new_server: NewServer, connect: Connect
     ) -> None:
         server = new_server()
@@ -223,7 +227,7 @@ class TestDownWhileHolding:
         assert "was lost while held" in caught.value.__notes__[0]
         assert not lock._is_owned()
 
-    def test_a_blip_is_survived(
+    def test_a_lock_survives_a_brief_network_outage(
         self, server: RedisServer, connect: Connect, proxy: Callable[..., Proxy], name: str
     ) -> None:
         wire = proxy(server)
@@ -240,7 +244,7 @@ class TestDownWhileHolding:
                 lock.ensure_held()
                 time.sleep(0.05)
 
-    def test_release_returns_and_the_background_frees_the_lock(
+    def test_an_unconfirmed_release_is_retried_in_the_background(
         self,
         server: RedisServer,
         client: fencedlock.Client,
@@ -260,146 +264,8 @@ class TestDownWhileHolding:
         eventually(lambda: not client.inspect(name).locked, 5)
 
 
-class TestRefusals:
-    def test_at_maxmemory_renewal_and_release_work_and_acquire_says_why(
-        self, own_server: NewRedis, connect: Connect, contender: NewContender
-    ) -> None:
-        server = own_server(maxmemory_policy="noeviction")
-        client = connect(server.url, ttl=1)
-        lock, waiter = client.FairLock("x"), contender("process", client)
-        with lock as token:
-            waiter.tell("acquire", "x")
-            eventually(lambda: client.inspect("x").waiters)
-            with server.client() as raw:
-                raw.config_set("maxmemory", 1)
-                with pytest.raises(fencedlock.BackendError, match="maxmemory") as caught:
-                    client.RLock("another").acquire()
-                assert not isinstance(caught.value, fencedlock.BackendUnavailableError)
-                assert not raw.hexists("fencedlock:{another}", "owner")
-            lock.renew()
-            with lock:
-                assert lock.info().count == 2
-            until = time.monotonic() + 2
-            while time.monotonic() < until:
-                lock.ensure_held()
-                time.sleep(0.05)
-            assert lock.info().token == int(token)
-        assert waiter.answer() is True  # handed over although nothing may be written
-        waiter.ask("release", "x")
-        assert not client.inspect("x").locked
-
-    @pytest.mark.slow
-    def test_a_read_only_replica(self, own_server: NewRedis, connect: Connect) -> None:
-        master, replica = own_server(), own_server()
-        with replica.client() as raw:
-            raw.replicaof("127.0.0.1", str(master.port))
-            eventually(lambda: raw.info("replication").get("master_link_status") == "up")
-        with pytest.raises(fencedlock.BackendError, match=r"(?i)read.?only"):
-            connect(replica.url, outage_timeout=0.5).RLock("x").acquire()
-
-    def test_a_missing_permission(self, own_server: NewRedis, connect: Connect) -> None:
-        server = own_server()
-        with server.client() as raw:
-            raw.execute_command("ACL", "SETUSER", "weak", "on", ">pw", "~*", "&*", "+@all", "-hset")
-            raw.execute_command(
-                "ACL", "SETUSER", "deaf", "on", ">pw", "~*", "resetchannels", "+@all"
-            )
-            with pytest.raises(fencedlock.BackendMisconfiguredError):
-                connect(f"redis://weak:pw@127.0.0.1:{server.port}/0").RLock("x").acquire()
-            assert not raw.exists("fencedlock:{x}")
-        with pytest.raises(fencedlock.BackendMisconfiguredError, match="user"):
-            connect(f"redis://weak:wrong@127.0.0.1:{server.port}/0").RLock("x").acquire()
-        with server.client() as raw:
-            raw.execute_command("ACL", "SETUSER", "default", "resetpass", ">pw")
-        with pytest.raises(fencedlock.BackendMisconfiguredError, match="requires a password"):
-            connect(server.url).RLock("x").acquire()
-        # Without the right to channels there are no notifications. Waiters learn of grants by
-        # keepalives.
-        deaf = connect(f"redis://deaf:pw@127.0.0.1:{server.port}/0", ttl=1)
-        first, second = deaf.RLock("y"), deaf.FairLock("y")
-        first.acquire()
-        outcome: list[bool] = []
-
-        def visit() -> None:
-            outcome.append(second.acquire(timeout=20))
-            second.release()
-
-        thread = threading.Thread(target=visit)
-        thread.start()
-        eventually(lambda: first.info().waiters)
-        first.release()
-        thread.join()
-        assert outcome == [True]
-
-    @pytest.mark.parametrize("suffix", ["", ":queue", ":waiters", ":withdrawn"])
-    def test_a_key_of_the_wrong_type(
-        self, server: RedisServer, client: fencedlock.Client, suffix: str, name: str
-    ) -> None:
-        key = f"fencedlock:{{{name}}}{suffix}"
-        lock = client.RLock(name)
-        with server.client() as raw:
-            raw.set(key, "somebody else's")
-            try:
-                lock.acquire(timeout=1)
-            except fencedlock.BackendError as error:
-                assert "WRONGTYPE" in str(error)
-                assert not isinstance(error, fencedlock.BackendUnavailableError)
-                assert not lock._is_owned()
-                if suffix:
-                    assert not raw.hexists(f"fencedlock:{{{name}}}", "owner")
-            else:
-                lock.release()
-            assert raw.get(key) == b"somebody else's"
-            raw.delete(key)
-
-    def test_a_key_that_is_no_text_is_no_lock(
-        self, server: RedisServer, client: fencedlock.Client, name: str
-    ) -> None:
-        key = b"fencedlock:{" + name.encode() + b"\xff}"
-        with server.client() as raw, client.RLock(name):
-            raw.set(key, "somebody else's", px=10_000)
-            assert [info.name for info in client.locks(name)] == [name]
-            raw.delete(key)
-
-    def test_scripts_are_loaded_again_after_a_flush(
-        self, server: RedisServer, client: fencedlock.Client, name: str
-    ) -> None:
-        lock = client.RLock(name)
-        with server.client() as raw:
-            raw.script_flush()
-            with lock:
-                raw.script_flush()
-                with lock:
-                    raw.script_flush()
-
-    def test_scripts_are_loaded_again_for_many_renewals_at_once(
-        self, server: RedisServer, client: fencedlock.Client, name: str
-    ) -> None:
-        locks = [client.RLock(f"{name}/{number}") for number in range(3)]
-        for lock in locks:
-            lock.acquire()
-        holds = [hold for lock in locks if (hold := handle_of(lock).hold())]
-        with server.client() as raw:
-            raw.script_flush()
-        answers = client._state.backend.renew(holds, 5)
-        assert [type(answer) for answer in answers] == [Renewed] * 3
-        for lock in locks:
-            lock.release()
-
-
-def test_dangerous_settings_are_logged_once(
-    own_server: NewRedis, connect: Connect, caplog: pytest.LogCaptureFixture
-) -> None:
-    server = own_server(maxmemory_policy="allkeys-lru")
-    client = connect(server.url)
-    with caplog.at_level(logging.WARNING, "fencedlock"):
-        with client.RLock("x"), client.RLock("y"):
-            eventually(lambda: "noeviction" in caplog.text)
-    assert caplog.text.count("noeviction") == 1
-
-
 @pytest.mark.parametrize("released", ["in time", "too late"])
-def test_a_lease_that_was_made_shorter_without_an_answer_is_undone_for_as_long_as_the_old_one_lasts(
+def test_release_retries_outlast_an_unconfirmed_shorter_lease(
     released: str,
     server: RedisServer,
     client: fencedlock.Client,

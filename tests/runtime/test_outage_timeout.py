@@ -26,7 +26,9 @@ HASTY = {"outage_timeout": 0.001, "socket_timeout": LONG_SECONDS, "ttl": 600}
 
 
 @pytest.mark.parametrize("outage", ["kill", "freeze"])
-def test_every_call_gives_up(outage: str, new_server: NewServer, connect: Connect) -> None:
+def test_outage_timeout_limits_every_kind_of_call(
+    outage: str, new_server: NewServer, connect: Connect
+) -> None:
     server = new_server()
     client = connect(server.url, **HASTY)
     eventually(lambda: reaches(client))
@@ -65,7 +67,7 @@ def test_every_call_gives_up(outage: str, new_server: NewServer, connect: Connec
 
 
 @pytest.mark.slow
-def test_the_releases_of_many_tasks_do_not_time_out_in_turn(
+def test_the_releases_of_many_tasks_time_out_concurrently(
     new_server: NewServer, connect: Connect
 ) -> None:
     server = new_server()
@@ -99,7 +101,7 @@ def link(family: str, new_server: NewServer, connect: Connect) -> Iterator[tuple
 
 @pytest.mark.slow
 @pytest.mark.parametrize("world", ["threads", "tasks"])
-def test_a_first_call_of_several_round_trips_is_no_outage(
+def test_a_slow_first_call_does_not_trigger_outage_timeout(
     world: str, link: tuple[Proxy, str], connect: Connect
 ) -> None:
     proxy, url = link
@@ -118,7 +120,9 @@ def test_a_first_call_of_several_round_trips_is_no_outage(
 
 
 @pytest.mark.slow
-def test_callers_that_give_up_cost_no_held_lock(link: tuple[Proxy, str], connect: Connect) -> None:
+def test_a_held_lock_is_renewed_while_other_calls_time_out(
+    link: tuple[Proxy, str], connect: Connect
+) -> None:
     proxy, url = link
     client = connect(url, outage_timeout=0.001, ttl=9)
     eventually(lambda: reaches(client))
@@ -133,14 +137,16 @@ def test_callers_that_give_up_cost_no_held_lock(link: tuple[Proxy, str], connect
         proxy.round_trip_seconds = 0.001
 
 
-def test_a_busy_lock_is_no_outage(backend: LockServer, connect: Connect, name: str) -> None:
+def test_a_busy_lock_does_not_trigger_outage_timeout(
+    backend: LockServer, connect: Connect, name: str
+) -> None:
     client = connect(backend.url, **HASTY)
     with connect(backend.url).Lock(name), ThreadPoolExecutor(5) as pool:
         waiters = [pool.submit(client.RLock(name).acquire, timeout=1.2) for _ in range(5)]
         assert [each.result() for each in waiters] == [False] * 5
 
 
-def test_a_blocked_event_loop_is_no_outage(
+def test_a_blocked_event_loop_does_not_trigger_outage_timeout(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
     client = connect(server.url, **HASTY)

@@ -1,4 +1,4 @@
-"""Threads are never confused, and their end is noticed even if something refers to their frames."""
+"""Each thread is a distinct ``Owner``, whose exit is detected even if its frames stay alive."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fencedlock._core.claims import Owner
 from fencedlock._runtime.owners import this_thread
 
 
-def test_a_dead_thread_is_dead_although_a_cycle_keeps_its_frames() -> None:
+def test_thread_exit_is_detected_although_a_cycle_keeps_its_frames() -> None:
     owners: list[Owner] = []
 
     def fail() -> None:
@@ -30,7 +30,7 @@ def test_a_dead_thread_is_dead_although_a_cycle_keeps_its_frames() -> None:
         gc.enable()
 
 
-def test_threads_one_after_another_are_different_owners() -> None:
+def test_consecutive_threads_have_different_owner_ids() -> None:
     numbers: list[int] = []
     for _ in range(20):
         thread = threading.Thread(target=lambda: numbers.append(this_thread.owner.id))

@@ -1,4 +1,4 @@
-"""The release that is on the way of each lock, and its general twin."""
+"""The fast path ``Hold.take_from_owner`` has the same effect as the general state transition."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fencedlock._core.claims import BoundLock, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseEvent, LeaseState
 
 STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
-"""A release of a lost or released hold raises before it comes to the twins."""
+"""A release of a lost or released hold raises before it reaches either path."""
 
 SIBLINGS = ("itself", "itself and others")
 
@@ -36,7 +36,7 @@ def a_hold(state: LeaseState, siblings: str) -> Hold:
 @pytest.mark.parametrize(
     ("state", "siblings", "depth"), list(itertools.product(STATES, SIBLINGS, (1, 2)))
 )
-def test_a_release_leaves_what_unwinding_leaves(
+def test_take_from_owner_matches_the_released_transition(
     state: LeaseState, siblings: str, depth: int
 ) -> None:
     released, unwound = a_hold(state, siblings), a_hold(state, siblings)

@@ -3,312 +3,30 @@
 Afterwards the same thread can acquire again at once, and really holds what it has acquired. Nobody
 else stays blocked, and the lock becomes free long before its lease would end.
 
-The tests try a sample of the pairs of places. ``FENCEDLOCK_EVERY_PAIR=1`` tries all of them.
+The tests try a sample of the pairs of interruption points. ``FENCEDLOCK_EVERY_PAIR=1`` tries all.
 """
 
 from __future__ import annotations
 
 import itertools
 import os
-import sys
-import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, suppress
-from typing import Any
 
 import pytest
 
 import fencedlock
+from tests.runtime import ways_of_holding
+from tests.runtime.ways_of_holding import PATIENCE_SECONDS, TTL_SECONDS, WAYS, Inner, Way, check
 from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts, exit_of_statement
-from tests.support.waiting import eventually, is_free, wait_for_heartbeat
+from tests.support.waiting import wait_for_heartbeat
 
 EVERY_PAIR = bool(os.environ.get("FENCEDLOCK_EVERY_PAIR"))
 MAX_GAP = 15
-TTL_SECONDS = 600.0
-PATIENCE_SECONDS = 60.0
 
-pytestmark = [
-    pytest.mark.timeout(3600 if EVERY_PAIR else 300),
-    pytest.mark.usefixtures("quiet_destructors"),
-    pytest.mark.filterwarnings("ignore::ResourceWarning"),  # a permit is collected while held
-    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
-]
+pytestmark = [pytest.mark.timeout(3600 if EVERY_PAIR else 300), *ways_of_holding.MARKS]
 
-
-@pytest.fixture
-def quiet_destructors(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python reports an interrupt in a destructor, and then ignores it."""
-    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
-
-
-class Way:
-    """A way of holding a lock. ``act`` is interrupted, and ``again`` holds the lock afterwards."""
-
-    def __init__(self, client: fencedlock.Client, other: fencedlock.Client, name: str) -> None:
-        self.client = client
-        self.other = other
-        self.name = name
-        self.names = [name]
-        self.lock: Any = self.make()
-
-    def make(self) -> Any:
-        return self.client.RLock(self.name)
-
-    def prepare(self) -> None:
-        """Run before ``act``, without interrupts."""
-
-    def act(self) -> None:
-        with self.lock:
-            pass
-
-    def finish(self) -> None:
-        """Run after ``act``, without interrupts."""
-
-    def again(self) -> AbstractContextManager[object]:
-        return self.lock.within(PATIENCE_SECONDS)  # type: ignore[no-any-return]
-
-
-class WithLock(Way):
-    def make(self) -> Any:
-        return self.client.Lock(self.name)
-
-
-class Nested(Way):
-    def act(self) -> None:
-        with self.lock, self.lock:
-            pass
-
-
-class Inner(Way):
-    """The outer level must survive."""
-
-    def prepare(self) -> None:
-        self.lock.acquire()
-
-    def finish(self) -> None:
-        wait_for_heartbeat(self.client)
-        assert self.lock.depth == 1
-        self.lock.release()
-
-
-class Within(Way):
-    def act(self) -> None:
-        with self.lock.within(PATIENCE_SECONDS):
-            pass
-
-
-class Acquire(Way):
-    """A call that raises leaves nothing held."""
-
-    is_acquired = False
-
-    def act(self) -> None:
-        self.is_acquired = self.lock.acquire()
-
-    def finish(self) -> None:
-        if self.is_acquired:
-            self.is_acquired = False
-            self.lock.release()
-
-
-class Busy(Way):
-    def prepare(self) -> None:
-        self.theirs = self.other.Lock(self.name)
-        assert self.theirs.acquire(timeout=PATIENCE_SECONDS)
-
-    def act(self) -> None:
-        with suppress(fencedlock.AcquireTimeoutError), self.lock.within(0.002):
-            pass
-
-    def finish(self) -> None:
-        self.theirs.release()
-
-
-class Contended(Way):
-    """The thread waits for a holder in another client, and two local threads wait for it."""
-
-    def prepare(self) -> None:
-        self.theirs = self.other.Lock(self.name)
-        assert self.theirs.acquire(timeout=PATIENCE_SECONDS)
-        self.has_acted = False
-        self.pool = ThreadPoolExecutor(3)
-        self.jobs: list[Future[None]] = []
-        self.director = self.pool.submit(self.direct)
-
-    def direct(self) -> None:
-        claims = self.client._state.claims
-        eventually(lambda: self.has_acted or self.other.inspect(self.name).waiters)
-        self.jobs += [self.pool.submit(self.visit) for _ in range(2)]
-        eventually(lambda: self.has_acted or len(claims) == 3)
-        self.theirs.release()
-
-    def visit(self) -> None:
-        with self.again():
-            pass
-
-    def finish(self) -> None:
-        self.has_acted = True
-        self.director.result()
-        self.pool.shutdown()
-        for job in self.jobs:
-            job.result()
-
-
-class Detach(Way):
-    def act(self) -> None:
-        with self.lock:
-            self.lock.detach(ttl=0.1)
-
-    def finish(self) -> None:
-        info = self.other.inspect(self.name)
-        if str(info.owner).startswith("detached") and info.token:  # it would end in 0.1 s
-            self.other._state.entry(self.name).bound.force_release(info.token, PATIENCE_SECONDS)
-
-
-class Attaching(Way):
-    def prepare(self) -> None:
-        self.lock.acquire()
-        self.secret = self.lock.detach()
-
-    def act(self) -> None:
-        with self.lock.attaching(self.secret):
-            pass
-
-    def finish(self) -> None:
-        wait_for_heartbeat(self.client)  # a withdrawal leaves the lock detached
-        with suppress(fencedlock.NotOwnedError), self.other.Lock(self.name).attaching(self.secret):
-            pass
-
-
-class WithSemaphore(Way):
-    def make(self) -> Any:
-        return self.client.BoundedSemaphore(self.name, 1)
-
-    def again(self) -> AbstractContextManager[object]:
-        return self.lock.permit(timeout=PATIENCE_SECONDS)  # type: ignore[no-any-return]
-
-
-class WithPermit(WithSemaphore):
-    def act(self) -> None:
-        self.permit = self.lock.permit()
-        with self.permit:
-            pass
-
-
-class AcquireSemaphore(Acquire, WithSemaphore):
-    def finish(self) -> None:
-        super().finish()
-        with pytest.raises(ValueError, match="too many times"):
-            self.lock.release()
-
-
-class Read(Way):
-    def make(self) -> Any:
-        return self.client.RWLock(self.name).read
-
-
-class Write(Way):
-    def make(self) -> Any:
-        self.both = self.client.RWLock(self.name)
-        return self.both.write
-
-
-class Downgrade(Write):
-    def act(self) -> None:
-        with self.lock:
-            self.both.downgrade()
-
-    def finish(self) -> None:
-        wait_for_heartbeat(self.client)  # until then, writing would be an upgrade
-
-
-class Multi(Way):
-    def make(self) -> Any:
-        self.names = [f"{self.name}/a", f"{self.name}/b"]
-        locks = [self.client.RLock(self.names[0]), self.client.Lock(self.names[1])]
-        return fencedlock.MultiLock(locks)
-
-
-class AcquireMulti(Acquire, Multi):
-    pass
-
-
-class BusyMulti(Multi, Busy):
-    def prepare(self) -> None:
-        self.theirs = self.other.Lock(self.names[1])
-        assert self.theirs.acquire(timeout=PATIENCE_SECONDS)
-
-
-class Run(Way):
-    def make(self) -> Any:
-        return self.client.Election(self.name)
-
-    def act(self) -> None:
-        self.lock.run(lambda _: None)
-
-    def again(self) -> AbstractContextManager[object]:
-        return self.lock.campaign(PATIENCE_SECONDS)  # type: ignore[no-any-return]
-
-
-class Campaign(Run):
-    term: fencedlock.Term | None = None
-
-    def act(self) -> None:
-        self.term = self.lock.campaign()
-
-    def finish(self) -> None:
-        if self.term is not None:
-            self.term.release()
-            self.term = None
-
-
-class WithTerm(Run):
-    """The term is held before the statement, so it is still held if that has not begun."""
-
-    def prepare(self) -> None:
-        self.term = self.again()
-        self.has_begun = False
-
-    def act(self) -> None:
-        with self.term:
-            self.has_begun = True
-
-    def finish(self) -> None:
-        if not self.has_begun:
-            self.lock.resign()
-
-
-class Exclusive(Way):
-    def act(self) -> None:
-        self.function()
-
-    def make(self) -> Any:
-        self.function = fencedlock.exclusive(self.name, client=self.client)(lambda: None)
-        return self.client.FairLock(self.name)
-
-
-class Limited(Exclusive, WithSemaphore):
-    def make(self) -> Any:
-        self.function = fencedlock.limited(self.name, 1, client=self.client)(lambda: None)
-        return self.client.Semaphore(self.name, 1)
-
-
-class ConditionWait(Way):
-    def prepare(self) -> None:
-        self.condition = threading.Condition(self.lock)
-
-    def act(self) -> None:
-        with self.lock:
-            self.condition.wait(0)
-
-
-WAYS = [
-    *(Way, WithLock, Nested, Inner, Within, Acquire, Busy, Contended, Detach, Attaching),
-    *(WithSemaphore, WithPermit, AcquireSemaphore, Read, Write, Downgrade),
-    *(Multi, AcquireMulti, BusyMulti, Run, Campaign, WithTerm, Exclusive, Limited, ConditionWait),
-]
+quiet_destructors = ways_of_holding.quiet_destructors
 
 
 def interrupt_twice(way: Way, interrupts: TwoInterrupts) -> BaseException | None:
@@ -321,16 +39,8 @@ def interrupt_twice(way: Way, interrupts: TwoInterrupts) -> BaseException | None
     return None
 
 
-def check(way: Way) -> None:
-    way.finish()
-    with way.again():
-        wait_for_heartbeat(way.client)
-        assert all(way.other.inspect(name).locked for name in way.names)
-    eventually(lambda: all(is_free(way.other, name) for name in way.names), PATIENCE_SECONDS)
-
-
 def pairs(stride: int) -> Iterator[tuple[int, int]]:
-    """Yield the number of the first place and the gap. The sample favours the shortest gap."""
+    """Yield the first interruption point and the gap. The sample favours the shortest gap."""
     if EVERY_PAIR:
         return ((number, gap) for number in itertools.count(1) for gap in range(1, MAX_GAP + 1))
     gaps = itertools.cycle([1, 2, 1, 4, 1, 8, 1, MAX_GAP])
@@ -343,10 +53,12 @@ def url(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.mark.parametrize("make", WAYS)
-def test_two_interrupts(make: Callable[..., Way], url: str, connect: Connect, name: str) -> None:
+def test_a_lock_is_usable_and_becomes_free_after_two_interrupts(
+    make: Callable[..., Way], url: str, connect: Connect, name: str
+) -> None:
     way = make(connect(url, ttl=TTL_SECONDS), connect(url, ttl=TTL_SECONDS), name)
     way.prepare()
-    way.act()  # do what happens only once
+    way.act()  # run the one-time setup
     check(way)
     count = 0
     is_short = url == "memory://" or make is Inner  # an inner level does not wait for the server
@@ -364,7 +76,7 @@ def test_two_interrupts(make: Callable[..., Way], url: str, connect: Connect, na
     assert count > 1
 
 
-def test_an_exit_that_never_runs_ends_a_lost_hold(connect: Connect, name: str) -> None:
+def test_a_lost_lock_can_be_reacquired_after_a_skipped_exit(connect: Connect, name: str) -> None:
     client = connect("memory://")
     lock = client.RLock(name)
     exit_ = exit_of_statement(lock)

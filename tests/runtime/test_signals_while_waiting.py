@@ -1,4 +1,4 @@
-"""The main thread runs a signal handler in every kind of wait, although nothing interrupts it.
+"""Signal handlers run in every kind of wait, even if no system call is interrupted.
 
 A signal that arrives just before a blocking call does not interrupt that call. These tests get the
 same effect every time, by delivering the signal to another thread.
@@ -112,7 +112,7 @@ def test_only_the_main_thread_wakes_up_during_a_wait() -> None:
         assert thread.submit(first_slice).result() == FOR_EVER
 
 
-def test_the_primitives(assert_runs_handler: Check) -> None:
+def test_a_handler_runs_in_each_waiting_primitive(assert_runs_handler: Check) -> None:
     done = Event()
     with ExitStack() as stack:
         pool = stack.enter_context(closing(ThreadPool(1, "test")))
@@ -138,7 +138,9 @@ def test_the_result_of_an_interrupted_call_is_discarded(assert_runs_handler: Che
     eventually(lambda: discarded)
 
 
-def test_a_socket_with_a_timeout_of_python(assert_runs_handler: Check) -> None:
+def test_a_handler_runs_while_a_socket_with_a_python_timeout_blocks(
+    assert_runs_handler: Check,
+) -> None:
     """TLS sockets wait in this way, and so do all sockets on Windows."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
@@ -146,7 +148,9 @@ def test_a_socket_with_a_timeout_of_python(assert_runs_handler: Check) -> None:
         assert_runs_handler(partial(send_within, ours, bytes(1 << 24), FOR_EVER))
 
 
-def test_mutexes_that_are_held_for_long(assert_runs_handler: Check) -> None:
+def test_a_handler_runs_while_waiting_for_a_mutex_or_fence_guard(
+    assert_runs_handler: Check,
+) -> None:
     mutex = make_mutex()
     fence = MonotonicFence()
     token = fencedlock.FencingToken("x", 1)
@@ -163,13 +167,15 @@ def test_mutexes_that_are_held_for_long(assert_runs_handler: Check) -> None:
         pass
 
 
-def test_a_leader_and_an_observer(assert_runs_handler: Check, connect: Connect, name: str) -> None:
+def test_a_handler_runs_during_election_run_and_observe(
+    assert_runs_handler: Check, connect: Connect, name: str
+) -> None:
     election = connect("memory://").Election(name)
     assert_runs_handler(lambda: election.run(lambda term: term.lost.wait()), election.leader)
     assert_runs_handler(lambda: list(election.observe(interval=60)))
 
 
-def test_a_busy_lock(
+def test_a_handler_runs_while_waiting_for_a_busy_lock(
     family: str, assert_runs_handler: Check, server_of: ServerOf, connect: Connect, name: str
 ) -> None:
     url = server_of(family).url
@@ -181,7 +187,7 @@ def test_a_busy_lock(
         assert_runs_handler(wait, lambda: holder.inspect(name).waiters, signals=4)
 
 
-def test_a_server_that_stops_responding(
+def test_a_handler_runs_when_the_server_stops_responding(
     family: str,
     assert_runs_handler: Check,
     server_of: ServerOf,
@@ -205,7 +211,7 @@ def test_a_server_that_stops_responding(
         "postgresql://{}/locks?connect_timeout=3600",
     ],
 )
-def test_a_server_that_never_responds(
+def test_a_handler_runs_while_connecting_to_an_unresponsive_server(
     url: str, assert_runs_handler: Check, connect: Connect
 ) -> None:
     accepted: list[socket.socket] = []

@@ -1,4 +1,4 @@
-"""Another thread changes shared state at any place of a call that takes no mutex."""
+"""Code that takes no mutex stays correct if a thread switch occurs at any point."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.interrupts import ThreadSwitch
 
 
 @pytest.mark.parametrize("interval", [1.0, 2.0], ids=["same queue", "new queue"])
-def test_closing_lists_the_schedule_while_another_thread_adds_to_it(interval: float) -> None:
+def test_due_times_can_be_listed_while_another_thread_adds_a_target(interval: float) -> None:
     def add(schedules: DueTimes[Any], target: str, interval_seconds: float) -> None:
         schedules.plan(target, interval_seconds, 0.0)
         schedules.next_due()  # moves the target into its queue
@@ -42,7 +42,7 @@ def test_closing_lists_the_schedule_while_another_thread_adds_to_it(interval: fl
     assert number > 3
 
 
-def test_a_failed_start_does_not_forget_that_the_interpreter_ends(
+def test_a_failed_worker_start_does_not_clear_the_shutdown_flag(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refuse(*_: object) -> None:
@@ -85,7 +85,7 @@ class _LivenessRace:
 
 
 def test_a_claim_that_begins_to_wait_during_a_liveness_check_is_checked(client: Client) -> None:
-    """Otherwise it would wait for the whole lease of a holder that was killed on this host."""
+    """Otherwise the claim would wait for the whole lease of a holder killed on this host."""
     for number in itertools.count(1):
         race = _LivenessRace(client._state.backend)
         switch = ThreadSwitch(number, race.begin_to_wait)

@@ -1,4 +1,4 @@
-"""No thread calls ``SimpleQueue.get`` with a timeout, which can hang on CPython 3.11 and 3.12."""
+"""No module calls ``SimpleQueue.get`` with a timeout. This guards against a hang in CPython."""
 
 from __future__ import annotations
 

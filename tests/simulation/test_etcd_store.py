@@ -1,4 +1,4 @@
-"""Each request to the simulated store has the answer that a real etcd gives."""
+"""The simulated ``EtcdStore`` gives the same responses as a real etcd server."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ _METHODS = {
 
 
 def made(kind: str, arguments: Any, since: int) -> Any:
-    """Return the message. Revisions in comparisons are relative to ``since``."""
+    """Build the request message. Revisions in comparisons are relative to ``since``."""
     known = messages()
     if kind == "range":
         fields = dict(arguments)
@@ -137,7 +137,7 @@ def _compare(fields: dict[str, Any], since: int) -> Any:
 
 
 def shown(answer: Any, since: int) -> str:
-    """Return what the answer says, with revisions relative to ``since``."""
+    """Return the response as text, with revisions relative to ``since``."""
     answer.header.cluster_id = answer.header.member_id = answer.header.raft_term = 0
     for key_values in _all_kvs(answer):
         for kv in key_values:
@@ -191,7 +191,7 @@ def once_each(request: Any) -> bool:
 
 
 @pytest.mark.slow
-def test_the_same_requests_have_the_same_answers(own_server: NewEtcd) -> None:
+def test_responses_match_a_real_server(own_server: NewEtcd) -> None:
     real = own_server(any_etcd()).connections()
     known = messages()
 

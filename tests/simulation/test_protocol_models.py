@@ -1,4 +1,4 @@
-"""The model of the protocol keeps its promises, needs its rules, and does what the scripts do.
+"""The protocol models are safe, need each of their rules, and match the Lua scripts.
 
 ``FENCEDLOCK_MODEL_STATES=10000000 pytest tests/simulation/test_protocol_models.py`` searches all
 states.
@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.test_simulation import simulation
+from tests.simulation.simulation_command import simulation
 from tests.support.programs import ROOT
 from tests.tools.models import (
     batch,
@@ -52,7 +52,7 @@ def asked_for(backend: str, arguments: list[str]) -> Model:
     "arguments", ["", "--faults {all}", "--contenders 3", "--faults= --contenders 3"]
 )
 @pytest.mark.timeout(300 + MAX_STATES / 1000)
-def test_no_promise_is_broken(backend: str, arguments: str) -> None:
+def test_a_bounded_search_finds_no_violation(backend: str, arguments: str) -> None:
     arguments = arguments.format(all=",".join(MODELS[backend].FAULTS))
     found = search(asked_for(backend, arguments.split()), MAX_STATES)
     assert not found.damage, found
@@ -62,14 +62,14 @@ def test_no_promise_is_broken(backend: str, arguments: str) -> None:
 @pytest.mark.slow
 @BACKENDS
 @pytest.mark.timeout(600)  # enough on a busy machine
-def test_a_calm_world_with_two_contenders_is_searched_to_the_end(backend: str) -> None:
+def test_a_full_search_passes_with_two_contenders_and_no_faults(backend: str) -> None:
     found = search(asked_for(backend, ["--faults="]), 200_000)
     assert found.is_complete
     assert not found.damage, found
 
 
 @pytest.mark.slow
-def test_all_faults_with_three_contenders_are_searched_to_the_end_on_postgresql() -> None:
+def test_a_full_postgresql_search_passes_with_3_contenders_and_all_faults() -> None:
     faults = ",".join(postgresql_lock.FAULTS)
     found = search(asked_for("postgresql", ["--contenders", "3", "--faults", faults]), 200_000)
     assert found.is_complete
@@ -78,14 +78,14 @@ def test_all_faults_with_three_contenders_are_searched_to_the_end_on_postgresql(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_all_faults_with_three_contenders_are_searched_to_the_end_for_shared_locks() -> None:
+def test_a_full_shared_lock_search_passes_with_3_contenders_and_all_faults() -> None:
     found = search(postgresql_shared_lock.Model(3, "", postgresql_shared_lock.FAULTS), 400_000)
     assert found.is_complete
     assert not found.damage, found
 
 
 @pytest.mark.slow
-def test_all_faults_with_two_contenders_are_searched_to_the_end_on_etcd() -> None:
+def test_a_full_etcd_search_passes_with_2_contenders_and_all_faults() -> None:
     found = search(asked_for("etcd", ["--faults", ",".join(etcd_lock.FAULTS)]), 200_000)
     assert found.is_complete
     assert not found.damage, found
@@ -94,7 +94,7 @@ def test_all_faults_with_two_contenders_are_searched_to_the_end_on_etcd() -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("cast", etcd_lock.CASTS, ids=", ".join)
 @pytest.mark.parametrize("fault", etcd_lock.FAULTS)
-def test_each_fault_with_three_contenders_is_searched_to_the_end_on_etcd(
+def test_a_full_etcd_search_passes_with_3_contenders_and_each_fault(
     cast: tuple[str, ...], fault: str
 ) -> None:
     found = search(etcd_lock.Model(3, "", [fault], [cast]), 200_000)
@@ -106,8 +106,8 @@ def test_each_fault_with_three_contenders_is_searched_to_the_end_on_etcd(
     ("backend", "rule"),
     [(backend, rule) for backend, module in MODELS.items() for rule in module.RULES],
 )
-def test_each_rule_closes_a_way_to_damage(backend: str, rule: str) -> None:
-    """With the rule, the same steps lead elsewhere, or are impossible."""
+def test_each_protocol_rule_prevents_its_documented_violation(backend: str, rule: str) -> None:
+    """The steps cause a violation without the rule. With it, they are harmless or impossible."""
     command, *steps, end = (STORIES / backend / f"{rule}.txt").read_text().splitlines()
     arguments = shlex.split(command)[4:]
     damages = {}
@@ -124,9 +124,10 @@ def test_each_rule_closes_a_way_to_damage(backend: str, rule: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_script_that_does_something_else_is_found() -> None:
+def test_a_lua_script_that_differs_from_the_model_is_reported() -> None:
     pytest.importorskip("lupa", reason="lupa is not installed")
     pytest.importorskip("greenlet", reason="greenlet is not installed")
+    pytest.importorskip("grpc", reason="grpcio is not installed")
     done = simulation(
         *("redis", "--seed", "1", "--runs", "5", "--nemeses", "delay", "--first", "--model"),
         *("--plant", "last come, first served"),

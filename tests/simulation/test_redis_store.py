@@ -1,4 +1,4 @@
-"""Each command of the simulated store does what a real server does."""
+"""The simulated ``RedisStore`` gives the same replies as a real Redis server."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ operations = st.lists(
 
 
 def script(calls: Any, prefix: str) -> str:
-    """Return a script that makes these calls, and shows each reply."""
+    """Return a script that makes these calls, and returns each reply as text."""
     made = []
     for key, (name, *arguments) in calls:
         words = ", ".join(f"[==[{word}]==]" for word in (name, f"{prefix}/{key}", *arguments))
@@ -87,7 +87,7 @@ end
 
 @settings(max_examples=examples(300), deadline=None, suppress_health_check=list(HealthCheck))
 @given(operations)
-def test_the_same_calls_have_the_same_replies(server: RedisServer, calls: Any) -> None:
+def test_replies_match_a_real_server(server: RedisServer, calls: Any) -> None:
     text = script(calls, f"simulation/{next(_prefixes)}")
     now_us = 1_700_000_000_000_000
     store = RedisStore(lambda: now_us, lambda _channel, _message: 0, lambda _channel: 0)
@@ -100,7 +100,7 @@ def test_the_same_calls_have_the_same_replies(server: RedisServer, calls: Any) -
             assert 0 <= int(one[7:]) - int(other[7:]) < MAX_TTL_ERROR_MS, (call, one, other)
 
 
-def test_time_and_messages() -> None:
+def test_time_and_pubsub_commands_use_the_injected_callbacks() -> None:
     sent: list[tuple[str, str]] = []
 
     def send(channel: str, message: str) -> int:
@@ -115,7 +115,7 @@ def test_time_and_messages() -> None:
     assert sent == [("c", "m")]
 
 
-def test_keys_end_with_their_time() -> None:
+def test_a_key_expires_after_its_ttl() -> None:
     now_us = 0
     store = RedisStore(lambda: now_us, lambda _channel, _message: 0, lambda _channel: 0)
     store.command("HSET", "k", "f", "v")

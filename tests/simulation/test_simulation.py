@@ -1,4 +1,4 @@
-"""Simulated runs break no rule, are decided by their seed, and find planted bugs.
+"""Simulated runs have no violations, are deterministic, and detect planted bugs.
 
 ``FENCEDLOCK_SIMULATION_MINUTES=10 pytest tests/simulation`` runs for longer.
 """
@@ -6,8 +6,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 
 import pytest
 
@@ -15,37 +13,25 @@ pytest.importorskip("lupa", reason="lupa is not installed")
 pytest.importorskip("greenlet", reason="greenlet is not installed")
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-from tests.support.programs import ROOT
+from tests.simulation.simulation_command import simulation
 from tests.tools.faults.plants import OF_ONE_SERVER
 from tests.tools.simulation import etcd_plants
 
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
 MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))
 MAX_PLANT_RUNS = 100
-"""The limit of a search. It is not a time, so that the result does not depend on the machine."""
+"""The search is limited by runs, not time, so that the result does not depend on the machine."""
 FIRST_SEEDS = {
     "depth of another": "81",
     "release of any hold": "13",
     "renewal from the answer": "13",
 }
-"""Where the search begins for a bug that only one in dozens of runs shows. It is 1 otherwise.
+"""The first seed for bugs that show up in only one of dozens of runs. The default is 1.
 
 This only saves time. After a change of the protocol, other seeds show the bug.
 """
 OF_STORES = {"check after the read"}
 """The planted bugs that are in stores, which are not simulated."""
-
-
-def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run simulations in a process of their own, because they replace the clock of the library."""
-    return subprocess.run(
-        [sys.executable, "-m", "tests.tools.simulation", *arguments],
-        cwd=ROOT,
-        env=os.environ | environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
 
 
 @pytest.mark.parametrize(
@@ -63,7 +49,7 @@ def simulation(*arguments: str, **environment: str) -> subprocess.CompletedProce
     ],
 )
 @pytest.mark.timeout(60 * (MINUTES + 5))
-def test_no_rule_is_broken(system: str, runs: str) -> None:
+def test_simulated_runs_have_no_violations(system: str, runs: str) -> None:
     done = simulation(*system.split(), *runs.split(), "--model")
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -71,8 +57,8 @@ def test_no_rule_is_broken(system: str, runs: str) -> None:
 
 @pytest.mark.slow
 @SYSTEMS
-def test_clocks_may_drift(system: str) -> None:
-    """In a long lease, even the small errors that NTP allows are longer than a packet's way."""
+def test_clock_drift_causes_no_violation(system: str) -> None:
+    """Over a long lease, even the small drift that NTP allows exceeds the network latency."""
     done = simulation(
         *(system, "--seed", "1", "--runs", "3", "--lease", "30", "--seconds", "90"),
         *("--nemeses", "silence"),
@@ -83,7 +69,7 @@ def test_clocks_may_drift(system: str) -> None:
 @pytest.mark.slow
 @SYSTEMS
 def test_the_same_seed_gives_the_same_history(system: str) -> None:
-    """Whatever the order of sets is."""
+    """The history must not depend on the iteration order of sets."""
     first, second = (
         simulation(system, "--seed", "1", "--runs", "5", "--digests", PYTHONHASHSEED=seed)
         for seed in ("1", "2")

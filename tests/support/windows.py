@@ -37,35 +37,38 @@ POSIX_ONLY = {
 SKIPPED: dict[str, tuple[str, ...]] = {
     FORK: (
         "tests/environments/test_fork_from_c.py",
-        "*::test_a_copy_does_not_wait_for_the_callbacks_of_its_original",
+        "*::test_a_forked_child_does_not_wait_for_the_parents_callbacks",
         "*::test_reinit_unlocks_the_mutex_*",
         "*::test_the_import_names_a_method_that_rlock_has_lost?_at_fork_reinit]",
         "*::test_no_interrupt_of_the_reset_after_a_fork_*",
-        "*::test_memory_warns_once_in_a_child_process?fork*",
     ),
     SIGNALS: (
         "tests/faults/test_fault_injection.py",
         "tests/faults/test_planted_bugs.py",
         "tests/runtime/test_stress.py",
     ),
-    UNIX_SOCKETS: ("*[[]*unix*]", "*::test_a_missing_socket"),
+    UNIX_SOCKETS: ("*[[]*unix*]", "*::test_a_missing_socket_*"),
     LUA: (
         "tests/simulation/test_redis_store.py",
         "tests/simulation/test_simulation.py::*[[]*redis*]",
-        "*::test_tokens_of_forgotten_names_rise_whatever_the_clock_does",
+        "*::test_tokens_of_forgotten_names_increase_despite_clock_jumps",
     ),
     EMBEDDED: (
         "tests/backends/test_embedded*.py",
         "*[[]*embedded*]",
         "*::test_the_embedded_*",
-        "*::test_a_page_runs*",
+        "*::test_the_code_blocks_of_a_page_run*",
         "tests/docs/test_examples.py",
     ),
-    RUN: ("tests/cli/test_demo.py", "*::test_the_commands?demo]", "*::test_the_commands?run *"),
+    RUN: (
+        "tests/cli/test_demo.py",
+        "*::test_cli_commands_report_*[[]demo]",
+        "*::test_cli_commands_report_*[[]run *",
+    ),
     PROC: (
         "tests/contract/test_crash_recovery.py",
         "tests/testing/test_one_of.py::*killed*",
-        "*::test_a_killed_process_keeps_nothing*-holder]",
+        "*::test_a_killed_holder_or_waiter_does_not_leak_permits*-holder]",
     ),
 }
 """For each reason, shell patterns for test ids. A file that matches is not even imported."""

@@ -151,7 +151,7 @@ def test_more_workers_than_values_take_turns(mode: str, suite: Suite) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "-n1"])
 @pytest.mark.parametrize("test", ["(db): pass", "(request): request.getfixturevalue('db')"])
-def test_a_waiting_worker_says_so(
+def test_a_worker_reports_on_stderr_that_it_waits_for_a_value(
     options: str, test: str, suite: Suite, capfd: pytest.CaptureFixture[str]
 ) -> None:
     start_holder(suite, "[1], scope='session'")
@@ -166,7 +166,7 @@ def test_a_waiting_worker_says_so(
 
 @pytest.mark.slow
 def test_only_the_first_test_of_a_scope_waits_for_the_timeout(suite: Suite) -> None:
-    """Otherwise the run would take longer than this test may."""
+    """If every test waited, the run would exceed the timeout of this test."""
     start_holder(suite, "[1], scope='session'")
     said = suite.run(
         "--tb=line",
@@ -242,7 +242,7 @@ def test_a_long_wait_for_a_running_worker_is_not_a_deadlock(suite: Suite) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("fixtures", "setups"), [("server, app", 1), ("app, server", 2)])
-def test_the_maker_of_a_shared_fixture_passes_its_value_on(
+def test_the_worker_that_owns_a_shared_fixture_releases_its_value(
     fixtures: str, setups: int, suite: Suite
 ) -> None:
     said = suite.run(
@@ -315,7 +315,7 @@ def test_a_suspended_run_fails_if_another_run_has_its_value(suite: Suite) -> Non
     ],
     ids=lambda test: test.func.__name__.removeprefix("test_"),
 )
-def test_on_other_servers(
+def test_one_of_works_on_other_servers(
     test: Callable[[Suite], None], kind: str, suite: Suite, server_of: ServerOf
 ) -> None:
     suite.url = f"{server_of(kind).url}?namespace={suite.folder.name}"

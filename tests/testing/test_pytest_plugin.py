@@ -1,4 +1,7 @@
-"""The plugin in real runs of pytest, which write what they do to a file."""
+"""The pytest plugin: ``shared_fixture``, the ``fencedlock`` marker and ``fencedlock_client``.
+
+Each test starts real pytest runs, which record their events in a file.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def slow(*values: str) -> list[object]:
 
 
 @pytest.mark.parametrize("options", ["-n2", *slow("-n4", "-n4 --dist=worksteal", "-n0", "")])
-def test_a_shared_fixture_is_made_once_and_outlives_its_users(options: str, suite: Suite) -> None:
+def test_a_shared_fixture_is_set_up_once_and_torn_down_last(options: str, suite: Suite) -> None:
     said = suite.run(
         options,
         """
@@ -66,7 +69,7 @@ def test_a_shared_fixture_is_made_once_and_outlives_its_users(options: str, suit
 
 
 @pytest.mark.slow
-def test_readers_permits_and_choices(suite: Suite) -> None:
+def test_shared_permits_and_one_of_work_across_workers(suite: Suite) -> None:
     said = suite.run(
         "-n3 --dist=each",
         """
@@ -95,7 +98,7 @@ def test_readers_permits_and_choices(suite: Suite) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["set-up", "test", "teardown"])
-def test_the_run_goes_on_when_a_worker_is_killed(where: str, suite: Suite) -> None:
+def test_the_run_continues_when_a_worker_is_killed(where: str, suite: Suite) -> None:
     said = suite.run(
         "-n4",
         f"""
@@ -128,7 +131,7 @@ def test_the_run_goes_on_when_a_worker_is_killed(where: str, suite: Suite) -> No
 
 
 @pytest.mark.slow
-def test_who_uses_the_value_of_a_dead_maker_gets_a_new_one(suite: Suite) -> None:
+def test_a_shared_fixture_is_set_up_again_after_its_worker_dies(suite: Suite) -> None:
     said = suite.run(
         "-n2 --dist=each --max-worker-restart=0",
         """
@@ -154,7 +157,7 @@ def test_who_uses_the_value_of_a_dead_maker_gets_a_new_one(suite: Suite) -> None
 
 
 @pytest.mark.slow
-def test_two_runs_on_two_hosts_take_turns(suite: Suite) -> None:
+def test_runs_on_two_hosts_share_locks_and_fixtures(suite: Suite) -> None:
     elsewhere = ("unshare", "--net", "--pid", "--fork", "--mount-proc")
     if subprocess.run(" ".join((*elsewhere, "true")), shell=True).returncode:
         pytest.skip("only root can make a second host")
@@ -180,7 +183,7 @@ def test_two_runs_on_two_hosts_take_turns(suite: Suite) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["-n2 -x", "-n2", ""])
-def test_a_run_that_ends_early_takes_its_fixtures_down(options: str, suite: Suite) -> None:
+def test_a_run_that_ends_early_tears_down_shared_fixtures(options: str, suite: Suite) -> None:
     suite.write("""
         @shared_fixture
         def server():
@@ -212,10 +215,10 @@ def test_a_run_that_ends_early_takes_its_fixtures_down(options: str, suite: Suit
         ("assert False", "--stepwise"),
     ],
 )
-def test_a_maker_that_stops_early_stops_the_other_workers(
+def test_all_workers_stop_if_a_shared_fixtures_worker_stops_early(
     end: str, options: str, suite: Suite
 ) -> None:
-    """The whole suite would take longer than this test may."""
+    """If the other workers ran the whole suite, this test would time out."""
     suite.run(
         f"-n2 {options}",
         f"""
@@ -279,7 +282,7 @@ def test_a_mark_covers_the_set_up_and_teardown_of_its_class(options: str, suite:
 
 
 @pytest.mark.parametrize(("fixture", "holds"), [("database", 1), ("tmp_path", 8)])
-def test_a_module_keeps_its_resource_only_for_a_set_up_of_its_own(
+def test_a_module_mark_locks_across_tests_only_with_a_module_fixture(
     fixture: str, holds: int, suite: Suite
 ) -> None:
     said = suite.run(
@@ -302,7 +305,7 @@ def test_a_module_keeps_its_resource_only_for_a_set_up_of_its_own(
 
 
 @pytest.mark.slow
-def test_with_other_plugins(suite: Suite) -> None:
+def test_the_plugin_works_with_timeout_asyncio_reruns_and_freezegun(suite: Suite) -> None:
     said = suite.run(
         "-n2 --dist=each -ptimeout -pasyncio -prerunfailures",
         """
@@ -339,7 +342,7 @@ def test_with_other_plugins(suite: Suite) -> None:
 
 
 @pytest.mark.slow
-def test_a_time_out_names_the_test_that_has_the_resource(suite: Suite) -> None:
+def test_a_timeout_names_the_holding_test_and_misuse_is_reported(suite: Suite) -> None:
     suite.write("""
         @pytest.mark.fencedlock("db")
         def test_holder():
@@ -366,7 +369,7 @@ def test_a_time_out_names_the_test_that_has_the_resource(suite: Suite) -> None:
 
 
 @pytest.mark.slow
-def test_the_client_is_the_default_of_its_tests_and_their_processes(suite: Suite) -> None:
+def test_fencedlock_client_is_the_default_in_tests_and_subprocesses(suite: Suite) -> None:
     said = suite.run(
         "",
         """
@@ -388,8 +391,8 @@ def test_the_client_is_the_default_of_its_tests_and_their_processes(suite: Suite
 
 
 @pytest.mark.slow
-def test_only_the_first_test_waits_for_a_server_that_is_away(suite: Suite) -> None:
-    """Otherwise the run would take longer than this test may."""
+def test_only_the_first_test_waits_for_an_unreachable_server(suite: Suite) -> None:
+    """If every test waited, the run would exceed the timeout of this test."""
     said = suite.run(
         "--fencedlock-url=redis://127.0.0.1:1",
         """
@@ -401,7 +404,7 @@ def test_only_the_first_test_waits_for_a_server_that_is_away(suite: Suite) -> No
     assert " 30 errors" in said
 
 
-def test_where_no_server_can_be_started_the_tests_are_told_the_option(suite: Suite) -> None:
+def test_the_error_suggests_fencedlock_url_if_no_server_can_start(suite: Suite) -> None:
     said = suite.run(
         "--tb=line --fencedlock-url=embedded://" if sys.platform == "win32" else "--tb=line",
         """
@@ -424,23 +427,25 @@ def test_where_no_server_can_be_started_the_tests_are_told_the_option(suite: Sui
 @pytest.mark.parametrize(
     "test",
     [
-        partial(test_a_shared_fixture_is_made_once_and_outlives_its_users, "-n2"),
-        partial(test_readers_permits_and_choices),
-        partial(test_who_uses_the_value_of_a_dead_maker_gets_a_new_one),
-        partial(test_a_maker_that_stops_early_stops_the_other_workers, "pytest.exit('down')", ""),
-        partial(test_a_time_out_names_the_test_that_has_the_resource),
+        partial(test_a_shared_fixture_is_set_up_once_and_torn_down_last, "-n2"),
+        partial(test_shared_permits_and_one_of_work_across_workers),
+        partial(test_a_shared_fixture_is_set_up_again_after_its_worker_dies),
+        partial(
+            test_all_workers_stop_if_a_shared_fixtures_worker_stops_early, "pytest.exit('down')", ""
+        ),
+        partial(test_a_timeout_names_the_holding_test_and_misuse_is_reported),
     ],
     ids=lambda test: test.func.__name__.removeprefix("test_"),
 )
-def test_on_postgresql(test: Callable[[Suite], None], postgresql_suite: Suite) -> None:
+def test_the_plugin_works_on_postgresql(
+    test: Callable[[Suite], None], postgresql_suite: Suite
+) -> None:
     test(postgresql_suite)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["quorum"])
-def test_on_a_quorum_only_the_tests_that_share_are_refused(
-    suite: Suite, backend: LockServer
-) -> None:
+def test_a_quorum_rejects_only_shared_permits_and_one_of(suite: Suite, backend: LockServer) -> None:
     url = backend.url
     suite.url = f"{url}{'&' if '?' in url else '?'}namespace={suite.folder.name}"
     said = suite.run(
@@ -484,7 +489,7 @@ WITH_CLIENT = "def test_it(fencedlock_client): pass"
     ],
     ids=["client", "xdist", "same", "unused"],
 )
-def test_the_plugin_says_that_it_ignores_the_variable(
+def test_the_plugin_reports_an_ignored_fencedlock_url_variable(
     options: str, code: str, is_ignored: bool, suite: Suite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FENCEDLOCK_URL", "memory://S3cret")

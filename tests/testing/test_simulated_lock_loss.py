@@ -1,10 +1,6 @@
-"""``memory://`` and the tools that let a test lose a lock. The contract runs on it too."""
+"""``lose()`` and ``hold_elsewhere()``, which simulate lost and busy locks in tests."""
 
 from __future__ import annotations
-
-import pickle
-import subprocess
-import sys
 
 import pytest
 
@@ -20,27 +16,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def test_memory_needs_no_thread_and_no_heavy_import() -> None:
-    program = """if True:
-        import sys, threading, fencedlock.testing
-        client = fencedlock.connect("memory://")
-        lock = client.RLock("x")
-        with lock, lock:
-            pass
-        assert not client._state.scheduler.started and threading.active_count() == 1
-        assert not {"redis", "asyncio", "pytest"} & set(sys.modules)
-    """
-    assert subprocess.run([sys.executable, "-c", program]).returncode == 0
-
-
-def test_a_lock_in_memory_does_not_go_to_another_process(connect: Connect) -> None:
-    command = [sys.executable, "-c", "import pickle, sys; pickle.load(sys.stdin.buffer)"]
-    lock = pickle.dumps(connect("memory://").RLock("x"))
-    said = subprocess.run(command, input=lock, capture_output=True).stderr
-    assert b"can't be passed to another process" in said
-
-
-def test_trouble_comes_when_the_test_asks_for_it(
+def test_lose_calls_on_lost_and_hold_elsewhere_blocks_acquire(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
     told: list[str] = []
@@ -58,7 +34,9 @@ def test_trouble_comes_when_the_test_asks_for_it(
             lose(name)
 
 
-def test_the_tools_take_all_kinds(client: fencedlock.Client, name: str) -> None:
+def test_hold_elsewhere_and_lose_accept_other_lock_types(
+    client: fencedlock.Client, name: str
+) -> None:
     semaphore, rw = client.Semaphore(f"{name}/s", 2), client.RWLock(f"{name}/rw")
     election, lock = client.Election(f"{name}/e"), client.RLock(name)
     with hold_elsewhere(semaphore), hold_elsewhere(rw.read), hold_elsewhere(lock), rw.read:

@@ -52,10 +52,10 @@ TTL_SECONDS = 60.0
 """Long enough that a forgotten lock causes a stall before its lease expires."""
 
 KINDS = ("Lock", "Semaphore", "RWLock", "RLock", "FairLock")
-"""Whoever takes two locks takes them in this order, so that the test has no deadlock of its own."""
+"""Callers acquire nested locks in this order, so that the test itself cannot deadlock."""
 
 HANDLERS = ("lock", "raise")
-"""What signal handlers do."""
+"""The actions of signal handlers: acquire a lock, or raise an exception."""
 
 FOR_HANDLERS = ("RLock", "FairLock")
 REENTRANT = ("RWLock", *FOR_HANDLERS)
@@ -218,7 +218,7 @@ class Locks:
 
 
 class Worker:
-    """One process. Its threads and its loop outlive the rounds, because their end frees locks."""
+    """One process. Its threads and its loop outlive the rounds, as their exit would free locks."""
 
     def __init__(self, referee: Referee, number: int, plan: Plan) -> None:
         self._referee = referee
@@ -340,7 +340,7 @@ class Worker:
             self._events.append("interrupts")
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
-        # An interrupted statement may leave its release to the background. Until then, taking the
+        # An interrupted with block may leave its release to the background. Until then, taking the
         # other side of a read-write lock would count as an upgrade, or as a read by the writer.
         while self._locks.owns_rwlock():
             time.sleep(0.002)
@@ -361,7 +361,7 @@ class Worker:
             self._on_timeout(error, [action])
         except INTERRUPTS:
             raise
-        except Exception as error:  # the interrupted call might take it for its own
+        except Exception as error:  # the interrupted call might mistake this error for its own
             self._on_error(error)
 
     # --- tasks

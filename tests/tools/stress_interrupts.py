@@ -16,7 +16,7 @@ from collections.abc import Callable
 import pytest
 
 import fencedlock
-from tests.runtime import test_second_interrupt as ways
+from tests.runtime import ways_of_holding as ways
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.interrupts import TimeLimit
 
@@ -26,7 +26,7 @@ SECONDS = float(os.environ.get("FENCEDLOCK_STRESS_SECONDS", "3"))
 """How long each way is tried on each backend."""
 
 # pytest-timeout would otherwise use SIGALRM too.
-pytestmark = [pytest.mark.timeout(3600, method="thread"), *ways.pytestmark[1:]]
+pytestmark = [pytest.mark.timeout(3600, method="thread"), *ways.MARKS]
 
 
 class Alarm:
@@ -57,7 +57,7 @@ class Alarm:
 
 @pytest.mark.parametrize("make", ways.WAYS)
 @pytest.mark.parametrize("family", ["memory", "redis", "etcd", "postgresql"])
-def test_two_signals(
+def test_a_lock_is_usable_and_becomes_free_after_two_signals(
     make: Callable[..., ways.Way], family: str, server_of: ServerOf, connect: Connect, name: str
 ) -> None:
     url = "memory://" if family == "memory" else server_of(family).url

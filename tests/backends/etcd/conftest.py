@@ -1,4 +1,4 @@
-"""Servers of both versions of etcd, for the tests of what only etcd does."""
+"""Fixtures for the etcd-specific tests, which run against both versions of etcd."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+import fencedlock
 from fencedlock._backends.etcd import acquiring, polling, waiter_leases
 from fencedlock._backends.etcd.inbox import Inbox
 from fencedlock._backends.etcd.message_types import WatchResponse
@@ -15,7 +16,7 @@ from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Waiting
 from tests.support.etcd_servers import EtcdCluster, EtcdServer, skip_without_grpc
-from tests.support.fixture_types import NewEtcd
+from tests.support.fixture_types import Connect, NewEtcd
 
 if TYPE_CHECKING:
     from tests.support.etcd_proxy import EtcdProxy
@@ -72,7 +73,7 @@ def long_waiter_leases(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def no_polls(long_waiter_leases: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let only messages wake the waiters of this process, while their inboxes are open."""
+    """Let only notifications wake the waiters of this process, while their inboxes are open."""
 
     def keep_alive(_session: EtcdSession, claims: Sequence[Claim], _: float) -> list[Waiting]:
         return [acquiring.waiting(is_notified=True, position=each.position) for each in claims]
@@ -83,7 +84,7 @@ def no_polls(long_waiter_leases: None, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def received(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Gets the id of the claim for each message that arrives in an inbox of this process."""
+    """A list that collects the claim ID of each notification that this process receives."""
     claim_ids: list[bytes] = []
     receive = Inbox._receive
 
@@ -93,3 +94,8 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
     monkeypatch.setattr(Inbox, "_receive", record)
     return claim_ids
+
+
+@pytest.fixture
+def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
+    return connect(backend.url, ttl=10)

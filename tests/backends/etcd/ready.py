@@ -1,4 +1,4 @@
-"""The real etcd3 package, if it can be imported."""
+"""Creates clients of the real ``etcd3`` package, if it can be imported."""
 
 from __future__ import annotations
 

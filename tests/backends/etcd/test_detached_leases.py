@@ -1,4 +1,4 @@
-"""Detached holds on etcd: the leases that their keys depend on."""
+"""``detach()`` and ``attach()`` do not leak etcd leases."""
 
 from __future__ import annotations
 
@@ -12,15 +12,9 @@ from fencedlock._backends.etcd.messages import messages
 from fencedlock.errors import BackendError
 from tests.backends.etcd.internals import entries_of
 from tests.support.etcd_servers import EtcdServer
-from tests.support.fixture_types import Connect
 
 
-@pytest.fixture
-def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
-    return connect(backend.url, ttl=10)
-
-
-def test_attaching_ends_the_lease_of_the_detached_hold(
+def test_attach_revokes_the_lease_of_the_detached_hold(
     backend: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
     connections: Any = client._state.backend.connections  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Ready client objects of the real package etcd3. ``tox run -e etcd3`` runs these tests."""
+"""``connect()`` with a client object of the ``etcd3`` package. Run with ``tox run -e etcd3``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually
 
 
-def test_locks_waits_and_hands_over(backend: EtcdServer, connect: Connect, name: str) -> None:
+def test_an_etcd3_client_supports_acquire_renewal_and_hand_off(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
     etcd = ready_client(backend)
     client = connect(etcd, ttl=3)
     lock = client.FairLock(name)
@@ -41,11 +43,11 @@ def test_locks_waits_and_hands_over(backend: EtcdServer, connect: Connect, name:
     assert time.monotonic() - released < 2
     assert tokens[0] > int(token)
     client.close()
-    etcd.put("still", "works")  # its channel is not ours to close
+    etcd.put("still", "works")  # close() must leave the etcd3 client's channel open
     assert etcd.get("still")[0] == b"works"
 
 
-def test_its_channel_metadata_and_timeout_are_read_at_every_call(
+def test_channel_metadata_and_timeout_are_read_on_every_call(
     guarded: EtcdServer, connect: Connect
 ) -> None:
     etcd = ready_client(guarded, user="root", password="sesame", timeout=3)
@@ -72,7 +74,7 @@ def test_its_channel_metadata_and_timeout_are_read_at_every_call(
         guarded.thaw()
 
 
-def test_a_forked_child_is_told_to_connect_anew(
+def test_an_inherited_etcd3_client_is_rejected_after_a_fork(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     lock = connect(ready_client(backend)).RLock(name)
@@ -92,10 +94,8 @@ def test_a_forked_child_is_told_to_connect_anew(
         pass
 
 
-def test_a_copy_that_was_forked_in_c_gets_one_clear_error_by_url_too(
-    backend: EtcdServer, name: str
-) -> None:
-    ready_client(backend)  # skips the test if there is none
+def test_after_a_fork_in_c_a_new_url_client_is_rejected_too(backend: EtcdServer, name: str) -> None:
+    ready_client(backend)  # skips the test if etcd3 is unavailable
     command = [
         sys.executable,
         "-m",
@@ -108,6 +108,8 @@ def test_a_copy_that_was_forked_in_c_gets_one_clear_error_by_url_too(
     assert (ran.returncode, ran.stdout) == (0, "done\n"), ran.stderr
 
 
-def test_its_locks_can_not_be_pickled(backend: EtcdServer, connect: Connect, name: str) -> None:
+def test_locks_of_an_etcd3_client_cannot_be_pickled(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
     with pytest.raises(TypeError, match="pass a URL"):
         pickle.dumps(connect(ready_client(backend)).RLock(name))

@@ -1,4 +1,4 @@
-"""The calls to an etcd cluster: responses, failover of endpoints, errors, users, TLS, forks."""
+"""``Connections`` to etcd: requests, errors, endpoint failover, logins, TLS and forks."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+import fencedlock
 from fencedlock import BackendError, BackendMisconfiguredError, BackendUnavailableError
 from fencedlock._backends.etcd import connections as wire
 from fencedlock._backends.etcd.connections import Connections
@@ -22,8 +23,9 @@ from fencedlock._backends.etcd.messages import CREATE, EQUAL, messages
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._core.failures import has_reason
 from tests.support.etcd_servers import EtcdServer
-from tests.support.fixture_types import NewEtcd
+from tests.support.fixture_types import NewContender, NewEtcd
 from tests.support.servers import free_port
+from tests.support.waiting import eventually
 
 M = messages()
 
@@ -76,7 +78,7 @@ class TestCalls:
         connection.call(wire.LEASE_REVOKE, M.LeaseRevokeRequest(ID=lease.ID), 10)
         assert connection.call(wire.RANGE, M.RangeRequest(key=b"p/1"), 10).count == 0
 
-    def test_errors_are_told_in_our_words(
+    def test_grpc_errors_are_translated_to_backend_errors(
         self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(start().endpoint)
@@ -89,7 +91,7 @@ class TestCalls:
         with pytest.raises(BackendUnavailableError, match="closed"):
             status(connection)
 
-    def test_a_watch_sees_what_happens(
+    def test_a_watch_receives_put_events(
         self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(start().endpoint)
@@ -111,14 +113,14 @@ class TestCalls:
 
 
 class TestEndpoints:
-    def test_a_dead_one_is_passed_over_and_remembered(
+    def test_a_call_switches_from_a_dead_endpoint_to_the_next(
         self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(f"127.0.0.1:{free_port()}", start().endpoint)
         assert status(connection).startswith("3.")
         assert connection._index == 1
 
-    def test_a_frozen_one_is_passed_over_in_time(
+    def test_a_frozen_endpoint_is_skipped_within_the_timeout(
         self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         frozen, alive = start(), start()
@@ -128,7 +130,7 @@ class TestEndpoints:
         assert status(connection, 2)
         assert connection._index == 1
 
-    def test_without_any_it_ends_in_time_and_comes_back(
+    def test_calls_time_out_while_all_endpoints_are_down_and_then_recover(
         self, start: NewEtcd, open_connection: Callable[..., Connections]
     ) -> None:
         server = start()
@@ -150,7 +152,7 @@ class TestEndpoints:
 
 
 class TestUsers:
-    def test_a_user_comes_in_and_an_expired_token_is_renewed(
+    def test_login_succeeds_and_an_expired_auth_token_is_refreshed(
         self, guarded: EtcdServer, open_connection: Callable[..., Connections]
     ) -> None:
         connection = open_connection(guarded.endpoint, user="root", password="sesame")
@@ -159,11 +161,11 @@ class TestUsers:
         connection._auth_token = "expired"
         connection.call(wire.PUT, M.PutRequest(key=b"a", value=b"2"), 10)
         assert connection._auth_token not in (first, "expired", None)
-        # Adding a user changes the revision of the users.
+        # Adding a user changes the revision of etcd's auth store.
         guarded.ctl("user", "add", "new:new", user="root:sesame")
         connection.call(wire.PUT, M.PutRequest(key=b"a", value=b"3"), 10)
 
-    def test_others_do_not(
+    def test_missing_wrong_or_unprivileged_credentials_are_rejected(
         self, guarded: EtcdServer, open_connection: Callable[..., Connections]
     ) -> None:
         put = M.PutRequest(key=b"a", value=b"1")
@@ -199,7 +201,7 @@ def test_tls_and_mutual_tls(
 
 
 @pytest.mark.parametrize("parent", ["idle", "calling"])
-def test_a_forked_child_calls_by_itself(
+def test_child_and_parent_can_both_send_requests_after_a_fork(
     start: NewEtcd, open_connection: Callable[..., Connections], parent: str
 ) -> None:
     connection = open_connection(start().endpoint)
@@ -234,7 +236,7 @@ def test_a_forked_child_calls_by_itself(
 def test_a_fork_closes_a_channel_that_was_opened_while_it_waited(
     start: NewEtcd, open_connection: Callable[..., Connections], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The fork has to wait for the end of gRPC's threads.
+    """The fork has to wait until gRPC's threads have exited.
 
     Otherwise the child may hang in its first call.
     """
@@ -284,10 +286,7 @@ sys.exit(os.waitpid(child, 0)[1])
 
 @pytest.mark.slow
 def test_a_child_that_is_forked_during_the_first_call_is_not_stuck(start: NewEtcd) -> None:
-    """The fork must not happen in the middle of the import of gRPC, which takes a while.
-
-    Otherwise the child would wait for ever for a thread that it does not have.
-    """
+    """The fork has to wait until gRPC has been imported. The child used to hang."""
     server = start()
     for _ in range(3):
         subprocess.run(
@@ -310,8 +309,8 @@ except fencedlock.BackendUnavailableError:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not TASKS.exists(), reason="only Linux lists the threads of gRPC")
-def test_grpc_has_ended_before_a_fork_though_a_server_is_silent() -> None:
-    """Otherwise the child would have half of gRPC, and all calls would wait in vain."""
+def test_grpc_shuts_down_before_a_fork_despite_an_unresponsive_server() -> None:
+    """Otherwise the child's gRPC calls would hang."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"etcd://127.0.0.1:{silent.getsockname()[1]}"
         subprocess.run(
@@ -321,10 +320,46 @@ def test_grpc_has_ended_before_a_fork_though_a_server_is_silent() -> None:
         )
 
 
-def test_a_slow_fork_does_not_hold_a_call_up_beyond_its_timeout(
+def test_a_call_times_out_during_a_slow_fork(
     open_connection: Callable[..., Connections],
 ) -> None:
     connection = open_connection(f"127.0.0.1:{free_port()}")
     connection.before_fork()
     with pytest.raises(BackendUnavailableError, match="being forked"):
         status(connection, 0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("parent", ["idle", "waiting"])
+def test_forked_children_can_lock_and_release(
+    parent: str, client: fencedlock.Client, contender: NewContender, name: str
+) -> None:
+    other, waiter = contender("process", client), contender("thread", client)
+    held = f"{name}/held"
+    assert other.ask("acquire", held)
+    with client.RLock(name):
+        pass
+    if parent == "waiting":
+        waiter.tell("acquire", held)
+        eventually(lambda: client.inspect(held).waiters)
+    for number in range(10):
+        pid = os.fork()
+        if pid == 0:
+            status = 1
+            try:
+                lock = client.FairLock(f"{name}/{number % 2}")
+                for _ in range(3):
+                    with lock as token, lock as nested:
+                        status = 0 if token == nested else 2
+                if client.FairLock(held).acquire(False) or client.FairLock(held).acquire(
+                    timeout=0.05
+                ):
+                    status = 3
+            finally:
+                os._exit(status)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+        with client.RLock(name) as token:
+            assert token
+    other.ask("release", held)
+    if parent == "waiting":
+        assert waiter.answer() is True

@@ -1,4 +1,4 @@
-"""Many clients on one lock or semaphore of etcd."""
+"""Fairness and notifications when many clients contend for one lock or semaphore on etcd."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ KINDS = pytest.mark.parametrize("kind", ["FairLock", "Semaphore", "RWLock"])
 
 
 class Crowd:
-    """Clients that wait for one name in a known order. Some are processes that stop working."""
+    """Clients that queue for one lock in a known order. Some are killed or suspended."""
 
     def __init__(self, url: str, kind: str, name: str, connect: Connect) -> None:
         self._arguments = url, kind, name
@@ -57,7 +57,7 @@ class Crowd:
         dead: Collection[int] = (),
         harm: Callable[[psutil.Process], None] = psutil.Process.kill,
     ) -> Iterator[None]:
-        """Hold the name while the body runs, and then wait until all living clients were served."""
+        """Hold the lock during the block, then wait until every live client has acquired it."""
         url, _, name = self._arguments
         observer = self._connect(url)
         processes = []
@@ -85,9 +85,9 @@ def crowd(kind: str, etcd_server: EtcdServer, connect: Connect, name: str) -> Cr
 @pytest.mark.usefixtures("no_polls")
 def test_a_release_wakes_only_the_next_client(crowd: Crowd, received: list[bytes]) -> None:
     with crowd.waiting():
-        assert received == []  # a join wakes nobody
+        assert received == []  # joining the queue sends no notification
     assert crowd.served == list(range(CLIENTS))
-    # A client whose inbox opens late sends a request without a message.
+    # A client whose inbox opens late requests the lock without being notified.
     assert CLIENTS // 2 < len(received) <= CLIENTS
     assert len(set(received)) == len(received)
 
@@ -96,7 +96,7 @@ def test_a_release_wakes_only_the_next_client(crowd: Crowd, received: list[bytes
 @KINDS
 @pytest.mark.parametrize("dead", [(0, 1, 2), (8, 9)], ids=str)
 @pytest.mark.parametrize("harm", ["kill", "suspend"])
-def test_a_client_behind_several_dead_ones_is_served(
+def test_waiters_behind_several_dead_waiters_acquire_in_order(
     dead: tuple[int, ...], harm: str, crowd: Crowd
 ) -> None:
     """A suspended process looks like one that was killed on another host."""
@@ -106,7 +106,7 @@ def test_a_client_behind_several_dead_ones_is_served(
 
 
 @pytest.mark.parametrize("kind", ["Semaphore"])
-def test_a_larger_limit_overtakes_from_far_back(
+def test_a_waiter_with_a_larger_limit_overtakes_a_long_queue(
     crowd: Crowd, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
     client = connect(etcd_server.url)
@@ -120,7 +120,7 @@ def test_a_larger_limit_overtakes_from_far_back(
 
 
 @pytest.mark.parametrize("kind", ["Semaphore"])
-def test_a_thread_keeps_its_turn_while_a_task_of_its_client_is_far_back(
+def test_a_thread_and_a_task_of_one_client_keep_their_queue_positions(
     crowd: Crowd, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     async def work_in_task() -> None:
@@ -145,7 +145,7 @@ def test_a_thread_keeps_its_turn_while_a_task_of_its_client_is_far_back(
 
 
 @pytest.mark.parametrize("limit", [3, 1000])
-def test_concurrent_tries_get_every_free_permit_once(
+def test_concurrent_non_blocking_acquires_get_distinct_free_slots(
     limit: int, etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
     semaphores = [

@@ -1,4 +1,4 @@
-"""A signal handler or another thread acts at any place of a call of the etcd backend."""
+"""The etcd backend tolerates a signal handler or a thread switch at any point of a call."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from fencedlock._backends.etcd.connections import WATCH, Connections, call_under
 from fencedlock._backends.etcd.leases import Leases
+from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import is_owned, make_mutex
@@ -77,7 +78,7 @@ def test_a_client_is_closed_while_another_thread_stores_a_new_lease(
     connections: Connections,
 ) -> None:
     for number in itertools.count(1):
-        # With a lock delay closing sends no requests, which would add hundreds of places.
+        # With a lock delay, closing sends no requests. They would add hundreds of switch points.
         leases = Leases(connections, "races", lock_delay_seconds=1)
         known = leases.obtain(60, TIMEOUT_SECONDS)
         # This is the end of obtain(), whose response arrived just before the client was closed.
@@ -90,7 +91,7 @@ def test_a_client_is_closed_while_another_thread_stores_a_new_lease(
     assert number > 3
 
 
-def test_a_stream_ends_while_a_call_gives_up_an_endpoint(etcd_server: EtcdServer) -> None:
+def test_a_stream_can_close_while_a_call_switches_endpoints(etcd_server: EtcdServer) -> None:
     for number in itertools.count(1):
         with ExitStack() as stack:
             connections = Connections(Settings((etcd_server.endpoint,) * 2))
@@ -104,3 +105,7 @@ def test_a_stream_ends_while_a_call_gives_up_an_endpoint(etcd_server: EtcdServer
         if not switch.came:
             break
     assert number > 3
+
+
+def test_building_the_message_classes_twice_returns_the_same_classes() -> None:
+    assert messages.__wrapped__() is messages.__wrapped__()

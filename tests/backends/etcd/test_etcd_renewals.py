@@ -1,7 +1,9 @@
-"""A renewal succeeds only if it has shown that the hold exists."""
+"""Renewals on etcd: verifying that the hold exists, batching, and changing the TTL."""
 
 from __future__ import annotations
 
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -16,8 +18,8 @@ from fencedlock._platform.clock import now_seconds
 from tests.backends.etcd.internals import entries_of, write_entry
 from tests.support.etcd_proxy import Call, EtcdProxy
 from tests.support.etcd_servers import EtcdServer
-from tests.support.fixture_types import Connect
-from tests.support.proxy import HOLD_AND_CUT
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.proxy import HOLD_AND_CUT, LOSE, LOSE_REPLY
 from tests.support.waiting import eventually, wait_for_heartbeat
 
 
@@ -46,7 +48,7 @@ def test_a_renewal_fails_if_it_cannot_read_the_entry(
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_renewal_notices_a_broken_lock_whose_lease_was_just_renewed(
+def test_a_renewal_detects_force_release_despite_a_fresh_lease(
     backend: EtcdServer, connect: Connect, name: str, count: int
 ) -> None:
     client = connect(backend.url, ttl=600)
@@ -125,10 +127,10 @@ def test_many_holds_share_the_requests_of_a_renewal(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["released", "lost"])
-def test_a_hold_is_removed_from_a_lease_to_which_it_was_moved_without_a_response(
+def test_an_entry_is_cleaned_up_after_an_unconfirmed_ttl_change(
     wire: EtcdProxy, backend: EtcdServer, connect: Connect, name: str, end: str
 ) -> None:
-    """Another lock keeps that lease alive, so the entry would stay for as long as the client."""
+    """Another lock renews the new lease, so the entry would stay until the client closes."""
     client, observer = connect(wire.url, ttl=600), connect(backend.url)
     lock = client.Lock(name, ttl=4)
 
@@ -151,3 +153,132 @@ def test_a_hold_is_removed_from_a_lease_to_which_it_was_moved_without_a_response
         wire.rule = lambda request: None
         eventually(lambda: not observer.inspect(name).locked, 20)
     client.close()
+
+
+@pytest.mark.slow
+def test_renew_restores_a_long_ttl_after_an_unconfirmed_shorter_ttl(
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
+) -> None:
+    lock = connect(wire.url, ttl=12, socket_timeout=0.5).RLock(name)
+    with lock:
+        wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            lock.renew(ttl=2)
+        wire.rule = lambda request: None
+        lock.renew(ttl=12)
+        assert lock.remaining() > 8
+        assert client.RLock(name).acquire(timeout=4) is False
+        lock.ensure_held()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fate", [None, LOSE_REPLY], ids=["answered", "unanswered"])
+def test_renew_with_a_longer_ttl_wins_a_race_with_the_heartbeat(
+    wire: EtcdProxy,
+    client: fencedlock.Client,
+    connect: Connect,
+    name: str,
+    fate: str | None,
+) -> None:
+    lock = connect(wire.url, ttl=60, socket_timeout=1).RLock(name)
+    heartbeat_has_chosen = threading.Event()
+    fates = iter([fate])
+
+    def delay_the_heartbeat(request: Call) -> str | None:
+        if request.method.endswith("/LeaseGrant") and not heartbeat_has_chosen.is_set():
+            heartbeat_has_chosen.set()
+            eventually(lambda: hold.lease_seconds == 60)
+        return next(fates, None) if wire.is_call(request, "renew") else None
+
+    with lock:
+        hold = handle_of(lock).own_hold()
+        wire.rule = lambda request: HOLD_AND_CUT
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            lock.renew(ttl=10)
+        wire.rule = delay_the_heartbeat
+        assert heartbeat_has_chosen.wait(30)
+        lock.renew(ttl=60)
+        assert lock.remaining() > 30
+        assert client.inspect(name).remaining > 30
+
+
+@pytest.mark.slow
+def test_an_attached_lock_stays_held_after_a_lost_renew_response(
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
+) -> None:
+    """An attached hold has its own lease, separate from the client's lease with the same TTL."""
+    first = client.RLock(name)
+    first.acquire()
+    lock = connect(wire.url, ttl=4, socket_timeout=0.5).RLock(name)
+    lock.attach(first.detach())
+    wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        lock.renew()
+    wire.rule = lambda request: None
+    assert client.RLock(name).acquire(timeout=6) is False
+    lock.release()
+
+
+def test_renew_is_retried_while_a_member_is_unavailable(
+    wire: EtcdProxy, client: fencedlock.Client, connect: Connect, name: str
+) -> None:
+    lock = connect(wire.url, ttl=12).RLock(name)
+    refusals = iter([HOLD_AND_CUT] * 4)
+    with lock:
+        wire.rule = lambda request: next(refusals, None) if wire.is_call(request, "renew") else None
+        lock.renew(ttl=60)
+        assert next(refusals, None) is None
+        assert lock.remaining() > 50
+        assert client.inspect(name).remaining > 50
+
+
+@pytest.mark.slow
+def test_a_hanging_lease_grant_does_not_block_other_renewals(
+    wire: EtcdProxy, connect: Connect, contender: NewContender, name: str
+) -> None:
+    remote = connect(wire.url, ttl=2, socket_timeout=5)
+    stuck = contender("thread", remote)
+    stuck.ask("make", f"{name}/stuck", ttl=60)
+    with remote.RLock(name) as token:
+        assert token
+        wire.rule = lambda request: LOSE if request.method.endswith("/LeaseGrant") else None
+        stuck.tell("acquire", f"{name}/stuck")
+        until = time.monotonic() + 4
+        while time.monotonic() < until:
+            remote.RLock(name).ensure_held()
+            time.sleep(0.05)
+        wire.rule = lambda request: None
+    assert stuck.answer() is True
+
+
+@pytest.mark.slow
+def test_holds_whose_keys_are_megabytes_are_renewed_and_listed(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
+    client = connect(backend.url, ttl=20)
+    locks = [client.RLock(f"{name}/{number:05}" + "/" * 3900) for number in range(400)]
+    for lock in locks:
+        lock.acquire()
+    holds = [handle_of(lock).own_hold() for lock in locks]
+    before = max(hold.deadline for hold in holds)
+    client._state._switched()  # so that all renewals are due together
+    eventually(lambda: min(hold.deadline for hold in holds) > before)
+    for lock in locks:
+        lock.ensure_held()
+    bound = client._state.backend
+    assert sum(found.startswith(name) for found in bound.lock_names(name)) == len(locks)
+    client.close()
+
+
+def test_force_release_is_detected_after_the_same_client_reacquires(
+    client: fencedlock.Client, contender: NewContender, name: str
+) -> None:
+    first, second = contender("thread", client), contender("thread", client)
+    first.ask("make", name, ttl=2)
+    assert first.ask("acquire", name)
+    assert client.force_release(name) is not None
+    assert second.ask("acquire", name)
+    assert first.ask("wait_lost", name, 5)
+    with pytest.raises(fencedlock.LockLostError):
+        first.ask("release", name)
+    assert client.inspect(name).token == int(second.ask("token", name))

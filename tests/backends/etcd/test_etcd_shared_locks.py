@@ -1,4 +1,4 @@
-"""Claims on a shared lock whose transactions are delayed."""
+"""``Semaphore`` and ``RWLock`` on etcd when a client's transactions are delayed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 
 
-def test_a_reader_s_token_is_above_a_writer_that_came_and_went(
+def test_a_delayed_reader_gets_a_higher_token_than_an_intervening_writer(
     etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = (connect(etcd_server.url).RWLock(name) for _ in "12")

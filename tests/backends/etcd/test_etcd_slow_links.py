@@ -1,4 +1,4 @@
-"""A distant etcd is an ordinary deployment, and waiting for a lock never costs a held one."""
+"""Renewals and timeouts on a high-latency link to etcd: waiting never causes a lost lock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kept and detached locks end at about their time, although each new leader restarts all leases."""
+"""Kept and detached locks expire on time, although each new etcd leader restarts all leases."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SECONDS = 10
 """For how long locks are kept or detached."""
 
 LATE_SECONDS = 2.5
-"""By how much they may outlast that time, because etcd's clock is read twice in whole seconds."""
+"""How late the locks may expire, because etcd's clock is read twice in whole seconds."""
 
 
 def sleep_until(moment: float) -> None:
@@ -106,7 +106,9 @@ FINDS_IT_FREE: dict[str, Callable[[Client, str], bool]] = {
 
 
 @pytest.mark.slow
-def test_everybody_finds_the_locks_free_after_restarts(start: NewEtcd, connect: Connect) -> None:
+def test_kept_and_detached_locks_expire_on_time_despite_restarts(
+    start: NewEtcd, connect: Connect
+) -> None:
     server = start()
     with connect(server.url) as keeper:
         for way in FINDS_IT_FREE:
@@ -172,7 +174,7 @@ def test_waiters_get_the_locks_on_time_after_an_election(
 
 
 def set_wall_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Show this time to the library, but not to gRPC, which computes its deadlines from it."""
+    """Fake the wall clock for fencedlock only. gRPC needs the real clock for its deadlines."""
     wrong = {"time": lambda: seconds, "time_ns": lambda: int(seconds * 1e9)}
     clock = SimpleNamespace(**vars(time) | wrong)
     for name, module in sys.modules.copy().items():
@@ -181,7 +183,7 @@ def set_wall_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
 
 
 @pytest.mark.slow
-def test_the_wall_clocks_of_clients_do_not_end_a_lock(
+def test_client_clock_skew_does_not_expire_a_detached_lock(
     start: NewEtcd, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = start()
@@ -207,7 +209,7 @@ def falsify(server: EtcdServer, name: str, *, has_lease: bool = True, **fields: 
     write_entry(server, holder.key, value, holder.lease if has_lease else 0)
 
 
-def test_the_clock_of_etcd_counts_only_after_an_election(
+def test_the_stored_expiry_applies_only_after_an_election(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     client = connect(backend.url)
@@ -224,7 +226,7 @@ def test_the_clock_of_etcd_counts_only_after_an_election(
     assert not client.Lock(f"{name}/2").acquire(blocking=False)
 
 
-def test_a_semaphore_that_expects_no_holders_ends_an_overdue_lock(
+def test_a_previously_used_semaphore_removes_an_overdue_kept_lock(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     semaphore = connect(backend.url).Semaphore(name, 2)
@@ -234,7 +236,7 @@ def test_a_semaphore_that_expects_no_holders_ends_an_overdue_lock(
     assert can_acquire(semaphore, blocking=False)
 
 
-def test_a_key_without_its_lease_is_not_revoked_forever(
+def test_acquire_does_not_loop_on_an_overdue_key_without_a_lease(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     client = connect(backend.url)
@@ -245,9 +247,7 @@ def test_a_key_without_its_lease_is_not_revoked_forever(
 
 
 @pytest.mark.slow
-def test_a_user_who_may_only_read_can_inspect_an_overdue_lock(
-    start: NewEtcd, connect: Connect
-) -> None:
+def test_a_read_only_user_can_inspect_an_overdue_lock(start: NewEtcd, connect: Connect) -> None:
     server = start()
     keep(connect(server.url), "report", 600)
     falsify(server, "report", term=0, ends_ms=1)
@@ -261,7 +261,7 @@ def test_a_user_who_may_only_read_can_inspect_an_overdue_lock(
     assert connect(f"etcd://joe:secret@{server.endpoint}").inspect("report").remaining == 0
 
 
-def test_an_attach_that_is_undone_leaves_an_expiry(
+def test_a_withdrawn_attach_leaves_a_detached_lock_with_an_expiry(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     client = connect(backend.url, ttl=300)
@@ -279,7 +279,7 @@ def test_an_attach_that_is_undone_leaves_an_expiry(
         lock.release()
 
 
-def test_without_the_clock_only_the_lease_counts(
+def test_if_the_etcd_clock_is_unreadable_keep_works_and_doctor_warns(
     backend: EtcdServer, connect: Connect, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with closing(backend.proxy()) as proxy, connect(proxy.url) as client:

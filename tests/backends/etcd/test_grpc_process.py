@@ -1,4 +1,4 @@
-"""The adapters for private names of gRPC, and how long a fork waits for gRPC's threads."""
+"""``grpc_process``: adapters for gRPC's private API, and the wait for its threads before a fork."""
 
 from __future__ import annotations
 
@@ -216,7 +216,7 @@ while grpc_process._grpc_is_alive():
 @pytest.mark.skipif(not grpc_process.TASKS.exists(), reason="only Linux lists the threads of gRPC")
 class TestWaitBeforeFork:
     def test_a_fork_does_not_stall_after_an_interrupted_call(self, start: NewEtcd) -> None:
-        """gRPC leaks the call, so its threads never end."""
+        """The fork must not wait for gRPC threads that will never exit."""
         server = start()
         assert server.process is not None
         run_in_new_process(INTERRUPTED_CALL + FORK, server.url, str(server.process.pid))

@@ -1,4 +1,4 @@
-"""The lock reaches the next waiter, although messages are lost or other waiters are stuck."""
+"""Hand-offs on etcd succeed even if notifications are lost or other waiters are stuck."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
 
 @pytest.fixture
 def remote(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
-    """Another client, whose waiters are woken by messages."""
+    """Another client, whose waiters are woken by notifications."""
     return connect(backend.url, ttl=600)
 
 
 @pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
-def test_a_killed_waiter_on_this_host_is_removed_and_has_abandoned_nothing(
+def test_a_killed_local_waiter_is_removed_without_setting_abandoned(
     backend: EtcdServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     doomed, survivor = contender("process", client), contender("thread", client)
@@ -52,10 +52,10 @@ def test_a_killed_waiter_on_this_host_is_removed_and_has_abandoned_nothing(
         queue_up(client, name, doomed)
         (entry,) = eventually(lambda: entries_of(backend, name)[1:])
         doomed.freeze()
-        # With this lease, only a takeover can remove the entry before the test ends.
+        # With this lease, only another waiter can remove the entry before the test ends.
         write_entry(backend, entry.key, entry.value, grant_lease(backend, 600))
         queue_up(client, name, survivor)
-    doomed.kill()  # the release has already sent its message to this waiter
+    doomed.kill()  # the release has already notified this waiter
     assert survivor.answer() is True
     assert survivor.ask("abandoned", name) is False
     assert client.inspect(name).waiters == ()
@@ -102,7 +102,7 @@ def test_a_blocked_event_loop_does_not_block_a_thread_of_its_client(
 
 @pytest.mark.parametrize("kind", ["FairLock", "Semaphore", "RWLock"])
 @pytest.mark.parametrize("inbox", ["closed", "losing messages"])
-def test_a_waiter_that_gets_no_messages_polls(
+def test_a_waiter_that_gets_no_notifications_polls(
     kind: str,
     inbox: str,
     client: fencedlock.Client,
@@ -140,7 +140,7 @@ def test_a_waiter_that_gets_no_messages_polls(
 
 
 @pytest.mark.usefixtures("no_polls")
-def test_a_watch_that_the_server_cancels_is_opened_anew(
+def test_a_watch_that_the_server_cancels_is_reopened(
     backend: EtcdServer,
     client: fencedlock.Client,
     remote: fencedlock.Client,
@@ -227,7 +227,7 @@ def refuses_deletions(server: EtcdServer) -> bool:
 
 
 @pytest.mark.usefixtures("long_waiter_leases")
-def test_a_release_whose_message_is_refused_is_sent_again_without_it(
+def test_a_release_is_retried_without_its_rejected_notification(
     backend: EtcdServer,
     client: fencedlock.Client,
     remote: fencedlock.Client,

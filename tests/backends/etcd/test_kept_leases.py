@@ -1,4 +1,4 @@
-"""release(keep=...) can be repeated, and leaves no lease behind that keeps nothing."""
+"""``release(keep=...)`` on etcd is idempotent and does not leak leases."""
 
 from __future__ import annotations
 
@@ -16,13 +16,6 @@ from fencedlock._core.failures import has_reason
 from fencedlock._core.responses import RELEASED
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendError
-from tests.support.etcd_servers import EtcdServer
-from tests.support.fixture_types import Connect
-
-
-@pytest.fixture
-def client(backend: EtcdServer, connect: Connect) -> fencedlock.Client:
-    return connect(backend.url, ttl=10)
 
 
 def hold_of(lock: fencedlock.RLock) -> Any:
@@ -41,7 +34,7 @@ def lives(client: fencedlock.Client, lease_id: int) -> bool:
         return False
 
 
-def test_a_copy_of_the_request_changes_nothing(client: fencedlock.Client, name: str) -> None:
+def test_release_with_keep_is_idempotent(client: fencedlock.Client, name: str) -> None:
     lock = client.RLock(name)
     lock.acquire()
     hold = hold_of(lock)
@@ -54,7 +47,7 @@ def test_a_copy_of_the_request_changes_nothing(client: fencedlock.Client, name: 
         lock.release()
 
 
-def test_a_lock_that_was_taken_leaves_no_lease(
+def test_release_with_keep_of_a_lost_lock_leaks_no_lease(
     client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make, made = Leases.create_exact, []

@@ -1,16 +1,14 @@
-"""Keys, values, floors and settings. The tests are pure, and need no server."""
+"""The layout of a lock's keys on etcd, and the encoding of entries and floors."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencedlock import BackendError, ConfigurationError
-from fencedlock._backends.etcd.connect import settings_of
+from fencedlock import BackendError
 from fencedlock._backends.etcd.entries import EntryValue, Expiry, read_value
 from fencedlock._backends.etcd.keys import (
     FloorHistory,
@@ -19,10 +17,9 @@ from fencedlock._backends.etcd.keys import (
     locks_prefix,
     name_of,
 )
-from fencedlock._backends.etcd.messages import messages
-from fencedlock._backends.etcd.settings import Settings
-from fencedlock._backends.urls import parsed
 from fencedlock._core.shared_locks import WRITE, Allocation, Limit, PermitRequest
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect
 
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=50)
 numbers = st.integers(0, 2**63)
@@ -65,7 +62,7 @@ def test_two_names_never_share_a_key_and_prefixes_are_kept(one: str, two: str) -
 
 
 @given(values)
-def test_a_value_is_read_as_it_was_written(value: EntryValue) -> None:
+def test_an_entry_value_round_trips(value: EntryValue) -> None:
     assert read_value(value.encode()) == value
 
 
@@ -93,9 +90,7 @@ def test_a_malformed_value_is_an_error(value: bytes) -> None:
 
 
 @given(st.lists(st.integers(1, 10**15), max_size=4), st.integers(1, 1000))
-def test_floors_keep_the_tokens_of_holds_and_raise_the_next(
-    additions: list[int], revision: int
-) -> None:
+def test_raising_the_floor_changes_only_later_tokens(additions: list[int], revision: int) -> None:
     floors = FloorHistory.read(None)
     tokens = []
     total = 0
@@ -113,44 +108,14 @@ def test_floors_keep_the_tokens_of_holds_and_raise_the_next(
     assert [token for _, token in tokens] == sorted({token for _, token in tokens})
 
 
-def test_what_is_no_floor() -> None:
+def test_a_malformed_floor_is_an_error() -> None:
     with pytest.raises(BackendError, match="has a value that fencedlock did not write"):
         FloorHistory.read(SimpleNamespace(key=b"k", value=b"1 x", mod_revision=1))
 
 
-def test_urls(tmp_path: Path) -> None:
-    file = tmp_path / "ca.pem"
-    file.touch()
-    assert settings_of(parsed("etcd://a,b:1,[::1]:2")).endpoints == ("a:2379", "b:1", "[::1]:2")
-    assert settings_of(parsed("etcd://joe:s%40@a")) == Settings(
-        ("a:2379",), user="joe", password="s@"
-    )
-    assert settings_of(parsed(f"etcds://a?ca={file}")) == Settings(
-        ("a:2379",), tls=True, ca=str(file)
-    )
-
-
-@pytest.mark.parametrize(
-    ("url", "words"),
-    [
-        ("etcd://", "is missing a host"),
-        ("etcd://a,", "is missing a host"),
-        ("etcd://a:x", "URL of the lock server is not valid"),
-        ("etcd://a:99999", "URL of the lock server is not valid"),
-        ("etcd://a b", "URL of the lock server is not valid"),
-        ("etcd://a/path", "must not have a path"),
-        ("etcd://joe@a", "user and a password"),
-        ("etcd://:secret@a", "user and a password"),
-        ("etcd://a?ca=/x", "etcds://"),
-        ("etcds://a?tls=1", "an etcd URL accepts ca="),
-        ("etcds://a?ca=/nowhere", "file was not found"),
-        ("etcds://a?cert=/x", "both"),
-    ],
-)
-def test_wrong_urls(url: str, words: str) -> None:
-    with pytest.raises(ConfigurationError, match=words):
-        settings_of(parsed(url))
-
-
-def test_threads_that_race_for_the_first_use_get_the_same_classes() -> None:
-    assert messages.__wrapped__() is messages.__wrapped__()
+def test_listing_locks_ignores_foreign_keys(etcd_server: EtcdServer, connect: Connect) -> None:
+    client = connect(etcd_server.url, namespace="foreign")
+    for key in ("/mark", "/queue/1", "a/mark", "b/queue/1"):
+        etcd_server.ctl("put", f"foreign/locks/{key}", "nonsense")
+    with client.RLock("x"):
+        assert [info.name for info in client.locks()] == ["x"]

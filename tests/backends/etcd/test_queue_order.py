@@ -1,4 +1,4 @@
-"""Which waiters of a queue may enter. The tests are pure, and need no server."""
+"""``Queue.admitted()`` decides which waiters may acquire the lock. These tests need no server."""
 
 from __future__ import annotations
 
@@ -74,12 +74,12 @@ def test_permits_are_admitted_up_to_the_limit() -> None:
     assert admitted(holder("a", one), *[waiter(each, one) for each in "bcd"]) == "b c"
 
 
-def test_a_waiter_without_room_stops_smaller_ones_behind_it() -> None:
+def test_a_waiter_for_many_permits_blocks_later_smaller_requests() -> None:
     one, three = permits(1, 3), permits(3, 3)
     assert admitted(holder("a", one), waiter("b", three), waiter("c", one)) == ""
 
 
-def test_a_younger_holder_counts() -> None:
+def test_a_holder_that_joined_later_blocks_an_earlier_waiter() -> None:
     assert admitted(waiter("a", permits(1, 1)), holder("b", permits(1, 2))) == ""
     assert admitted(waiter("a", WRITER), holder("b", READER)) == ""
 
@@ -109,12 +109,12 @@ def test_a_reader_skips_the_queue_only_if_its_sponsor_holds_the_lock(held: Permi
 
 
 @pytest.mark.parametrize("other", [waiter("b"), waiter("b", READER), None])
-def test_nobody_passes_another_kind_of_lock(other: EntryValue | None) -> None:
+def test_a_waiter_does_not_overtake_a_waiter_of_another_lock_kind(other: EntryValue | None) -> None:
     one = permits(1, 5)
     assert admitted(holder("a", one), other, waiter("c", one)) == ""
 
 
-def test_a_newcomer_is_treated_as_the_last() -> None:
+def test_a_new_entry_is_treated_as_last_in_the_queue() -> None:
     one = permits(1, 2)
     newcomer = Entry(KEYS.queue + b"new", 50, 50, 1, waiter("new", one))
     assert owners(queue_of().admitted(newcomer)) == "new"
@@ -135,7 +135,7 @@ def test_a_removal_wakes_only_the_waiters_that_it_has_admitted() -> None:
 
 
 @given(st.lists(st.integers(1, 5), max_size=8), st.integers(0, 8))
-def test_with_one_limit_a_waiter_is_admitted_if_it_fits_beside_all_older_entries(
+def test_a_waiter_is_admitted_if_it_and_all_older_entries_fit_the_limit(
     weights: list[int], holders: int
 ) -> None:
     fitting = [number for number in range(len(weights)) if sum(weights[: number + 1]) <= 5]

@@ -18,10 +18,10 @@ def only_reads(operations: Any) -> bool:
     return all(each.HasField("request_range") for each in operations)
 
 
-def test_a_poll_is_not_a_read_only_transaction(
+def test_polls_keep_the_workaround_for_etcd_issue_14110(
     etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Old releases of etcd handle those badly. See ``_read`` in ``polling.py``."""
+    """See ``_read`` in ``polling.py``."""
     polls = []
     call = Connections.call
 

@@ -8,11 +8,13 @@ from fencedlock._backends.postgresql.schema import DDL
 
 NEVER_US = 2**60
 SECOND_US = 10**6
+HOUR_US = 3600 * SECOND_US
+WEEK_US = 7 * 24 * HOUR_US
 READ, WRITE, EXCLUSIVE = 0, -1, None
 
 
 class Calls:
-    """Calls the SQL functions for the name "k", with a clock that moves only when it is told to."""
+    """Calls the SQL functions for the name "k", with a clock that only ``step_clock()`` moves."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection

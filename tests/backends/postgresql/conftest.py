@@ -1,4 +1,4 @@
-"""Servers and databases for the tests of what only PostgreSQL does."""
+"""Server and database fixtures for the PostgreSQL-specific tests."""
 
 from __future__ import annotations
 

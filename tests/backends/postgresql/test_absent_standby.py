@@ -1,4 +1,4 @@
-"""While the synchronous standby is away, nothing counts as done, and nothing piles up."""
+"""While the synchronous standby is down, requests neither succeed nor pile up on the server."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def end_all_waits(server: PostgreSQLLockServer, function: str, call: Future[Any]
         ("pg_terminate_backend", "notice"),
     ],
 )
-def test_a_commit_that_has_stopped_waiting_does_not_count(
+def test_a_commit_whose_standby_wait_is_aborted_is_not_a_success(
     function: str,
     messages: str,
     start: NewPostgreSQL,
     connect: Connect,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The retry of a request finds its work done, and must wait for the standby all the same."""
+    """A retry finds its change already committed locally, but must still wait for the standby."""
     server = start(client_min_messages=messages)
     client = connect(server.url, ttl=3600, socket_timeout=1, outage_timeout=0.5)
     locks = {name: client.Lock(name) for name in ("renew", "detach", "attach", "keep", "release")}
@@ -83,7 +83,7 @@ def test_a_commit_that_has_stopped_waiting_does_not_count(
 
 
 @pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
-def test_a_request_that_times_out_ends_on_the_server(
+def test_a_request_that_times_out_is_cancelled_on_the_server(
     kind: str, own_server: Callable[..., Any], connect: Connect
 ) -> None:
     server = own_server(any_postgresql() if kind == "direct" else kind)
@@ -119,11 +119,11 @@ else:
 
 
 @pytest.mark.parametrize("way", ["timeout", "exit", "timeout with the system's libpq"])
-def test_a_process_that_ends_leaves_no_request_behind(
+def test_an_exiting_process_cancels_its_pending_requests(
     way: str, start: NewPostgreSQL, connect: Connect
 ) -> None:
     environment = dict(os.environ)
-    if "libpq" in way:  # Before version 17, it needs another way to cancel.
+    if "libpq" in way:  # Before version 17, libpq has a different API for cancellation.
         environment["PSYCOPG_IMPL"] = "python"
         probe = [sys.executable, "-c", "import psycopg"]
         if subprocess.run(probe, env=environment, capture_output=True).returncode:
@@ -139,10 +139,10 @@ def test_a_process_that_ends_leaves_no_request_behind(
 
 
 @pytest.mark.parametrize("change", ["release", "keep", "renew", "force_release"])
-def test_no_commit_that_waits_for_the_standby_holds_up_notifications(
+def test_a_commit_that_waits_for_the_standby_does_not_block_notify(
     change: str, start: NewPostgreSQL, connect: Connect, contender: NewContender
 ) -> None:
-    """A transaction that notifies holds one lock of the whole server until it has committed."""
+    """A transaction that notifies holds a server-wide lock until it has committed."""
     server = start()
     client = connect(server.url, **PATIENT)
     lock = client.Lock("x")

@@ -1,4 +1,4 @@
-"""A transaction that blocks one lock costs no other lock, and an operator can see and end it."""
+"""A transaction that blocks a lock affects no other lock, and can be found and terminated."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ BLOCKS = {
     "mutex": "SELECT pg_advisory_xact_lock(fencedlock.mutex_v1('fencedlock/b'))",
 }
 
-# --- the other locks
+# --- effects on other locks and calls
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", BLOCKS)
-def test_the_other_locks_of_a_batch_are_renewed_and_released(
+def test_a_blocked_lock_does_not_stop_renewal_or_release_of_others(
     block: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=6)
@@ -82,8 +82,10 @@ def test_the_waiters_of_a_locked_row_occupy_no_connection(
 
 
 @pytest.mark.slow
-def test_a_call_on_a_locked_row_fails_as_in_an_outage(database: Database, connect: Connect) -> None:
-    """A slow commit can block a call too, so the caller must learn that it may try again."""
+def test_a_call_on_a_locked_row_raises_backend_unavailable(
+    database: Database, connect: Connect
+) -> None:
+    """A slow commit can block a call too, so the error must be one that callers retry."""
     client = connect(database.url(), ttl=3600, socket_timeout=0.5, outage_timeout=0.2)
     sender = connect(database.url(), ttl=3600).Lock("b")
     sender.acquire()
@@ -104,7 +106,7 @@ def test_a_call_on_a_locked_row_fails_as_in_an_outage(database: Database, connec
         assert_unavailable(lock.detach)
 
 
-# --- seeing and ending a blocker
+# --- finding and terminating a blocker
 
 
 @contextmanager
@@ -120,7 +122,7 @@ def blocked(database: Database, client: fencedlock.Client, how: str, **login: st
 
 
 @pytest.mark.parametrize("how", ["check", "row", pytest.param("update", marks=pytest.mark.slow)])
-def test_the_tools_name_a_blocker_and_end_it(
+def test_inspect_and_the_cli_report_a_blocker_and_break_terminates_it(
     how: str, database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
 ) -> None:
     client = connect(database.url())
@@ -149,7 +151,7 @@ def test_a_timeout_names_the_blocker(database: Database, connect: Connect) -> No
     client = connect(database.url())
     with database.connect(autocommit=False) as db:
         with client.RLock("b") as token:
-            # Not through the fence, which would let this thread have the lock again.
+            # Bypass the fence, which would let this thread acquire the lock again.
             db.execute("SELECT fencedlock.check_v1('fencedlock/b', %s)", [int(token)])
 
         def message() -> str:
@@ -162,7 +164,7 @@ def test_a_timeout_names_the_blocker(database: Database, connect: Connect) -> No
 
 
 @pytest.mark.parametrize("how", ["check", "row"])
-def test_breaking_a_held_lock_ends_its_blocker(
+def test_force_release_of_a_held_lock_terminates_its_blocker(
     how: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=3600)
@@ -181,7 +183,7 @@ def test_breaking_a_held_lock_ends_its_blocker(
         lock.release()
 
 
-def test_break_says_which_right_is_missing(
+def test_break_reports_the_missing_privilege(
     database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
 ) -> None:
     client = connect(database.url())
@@ -237,7 +239,7 @@ with lock as token, db.transaction():
     ("kind", "where"),
     [("direct", "executemany"), ("direct", "copy"), ("direct", "result"), ("pgbouncer", "copy")],
 )
-def test_a_waiter_ends_the_transaction_of_a_holder_that_froze_inside_a_statement(
+def test_a_waiter_terminates_a_transaction_that_froze_mid_query(
     kind: str, where: str, new_database: NewDatabase, connect: Connect
 ) -> None:
     database = new_database(kind)
@@ -257,7 +259,7 @@ def test_a_waiter_ends_the_transaction_of_a_holder_that_froze_inside_a_statement
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["released", "working"])
-def test_a_waiter_leaves_other_long_statements_alone(
+def test_a_waiter_does_not_terminate_other_long_queries(
     case: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=3600)
@@ -280,7 +282,7 @@ def test_a_waiter_leaves_other_long_statements_alone(
 
 
 @pytest.mark.parametrize("hold", ["expired", "released"])
-def test_an_attempt_ends_an_idle_transaction_once_its_hold_is_over(
+def test_acquire_terminates_an_idle_transaction_after_its_hold_ends(
     hold: str, database: Database, connect: Connect
 ) -> None:
     lock, other = connect(database.url(), ttl=600).Lock("b"), connect(database.url(), ttl=0.1)
@@ -310,7 +312,7 @@ def test_an_attempt_ends_an_idle_transaction_once_its_hold_is_over(
     ("own", "generous", "strict"),
     [("0", "100min", "600001ms"), ("1h", "1h", "600001ms"), ("2min",) * 3],
 )
-def test_the_idle_limit_is_one_lease_only_if_a_waiter_might_lack_the_right(
+def test_idle_timeout_is_one_ttl_only_if_waiters_may_lack_privileges(
     own: str, generous: str, strict: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=600)
@@ -338,7 +340,9 @@ def test_the_idle_limit_is_one_lease_only_if_a_waiter_might_lack_the_right(
         assert limit(token) == strict
 
 
-def test_the_idle_limit_of_the_server_is_explained(database: Database, connect: Connect) -> None:
+def test_an_idle_in_transaction_timeout_error_suggests_a_longer_ttl(
+    database: Database, connect: Connect
+) -> None:
     client = connect(database.url(), ttl=600)
     client.ping()
     application = database.new_role()

@@ -1,4 +1,4 @@
-"""The pool of connections, where a test has to decide which slots are in use."""
+"""The PostgreSQL connection pool: ``max_connections``, priority for renewals, signal handlers."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import redis
 
 import fencedlock
 from tests.backends.postgresql.databases import Database
+from tests.backends.postgresql.helpers import pool_of
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.interrupts import Handler, Interrupt, TimeLimit
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
@@ -59,16 +60,11 @@ def test_a_refused_connection_is_not_retried_while_another_one_is_open(
         client.ping()
 
 
-def pool_of(client: fencedlock.Client) -> Any:
-    backend: Any = client._state.backend
-    return backend._server.pool
-
-
 @pytest.mark.parametrize(
     ("options", "requests"),
     [({}, 1), ({"max_connections": "2"}, 1), ({"max_connections": "5"}, 3)],
 )
-def test_slow_requests_occupy_their_share_and_a_renewal_passes_them(
+def test_slow_requests_leave_one_connection_for_renewals(
     options: dict[str, str], requests: int, database: Database, connect: Connect
 ) -> None:
     with ThreadPoolExecutor(6) as threads, closing(database.server.proxy()) as link:
@@ -82,7 +78,7 @@ def test_slow_requests_occupy_their_share_and_a_renewal_passes_them(
         link.wait_for(lambda: len(link.held) == requests)
         eventually(lambda: len(pool_of(client)._queued()) == 6 - requests)
         for loan in pool_of(client)._queued():
-            loan.reserve_at = 0.0  # However long they wait, the last connection is not for them.
+            loan.reserve_at = 0.0  # Even after a long wait, the last connection stays reserved.
         pool_of(client)._serve()
         assert len(pool_of(client)._queued()) == 6 - requests
         lock.renew()
@@ -129,7 +125,7 @@ def test_a_renewal_does_not_wait_for_a_handshake_that_hangs(
 
 
 @pytest.mark.parametrize("caller", ["the same thread", "another thread"])
-def test_a_request_that_a_signal_handler_has_interrupted_blocks_no_others(
+def test_a_request_paused_by_a_signal_handler_blocks_no_other_request(
     caller: str, postgresql: PostgreSQLLockServer, connect: Connect
 ) -> None:
     from fencedlock._backends.postgresql.pool import Loan
@@ -151,7 +147,7 @@ def test_a_request_that_a_signal_handler_has_interrupted_blocks_no_others(
         assert "earlier requests" in str(thread.submit(pool.take, Loan(0.05)).exception())
 
 
-def test_a_handler_that_renews_also_lets_other_threads_pass(
+def test_a_signal_handler_that_renews_unblocks_other_threads(
     postgresql: PostgreSQLLockServer, connect: Connect, name: str
 ) -> None:
     from fencedlock._backends.postgresql.pool import Loan
@@ -170,7 +166,7 @@ def test_a_handler_that_renews_also_lets_other_threads_pass(
 
 
 @pytest.mark.parametrize("call", ["take", "take from the queue", "pass on", "was_disconnected"])
-def test_a_handler_anywhere_in_the_pool_blocks_nobody_and_no_connection_is_lent_twice(
+def test_the_pool_is_reentrant_from_a_signal_handler_at_any_point(
     call: str, postgresql: PostgreSQLLockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The handler sends a request, and waits until another thread has taken a connection."""
@@ -226,7 +222,7 @@ def test_a_handler_anywhere_in_the_pool_blocks_nobody_and_no_connection_is_lent_
     assert len(pool._connections()) <= 3
 
 
-def test_a_handler_passes_a_request_that_is_leaving_the_queue(
+def test_a_signal_handler_overtakes_a_request_that_timed_out(
     postgresql: PostgreSQLLockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from fencedlock._backends.postgresql.pool import Loan
@@ -238,7 +234,7 @@ def test_a_handler_passes_a_request_that_is_leaving_the_queue(
     with ThreadPoolExecutor(1) as thread:
         thread.submit(pool.take, busy).result()
         with pytest.raises(fencedlock.BackendUnavailableError):
-            pool.take(Loan(0))  # The handler comes before this loan is given back.
+            pool.take(Loan(0))  # The signal handler runs before this loan is given back.
         take_slot = pool._take_slot
 
         def free_and_take(loan: Loan) -> object:
@@ -294,7 +290,7 @@ def test_an_interrupted_request_passes_its_connection_on_at_once(
 
 
 @pytest.mark.parametrize("awaited", ["a handshake", "a busy connection"])
-def test_a_handler_waits_for_a_connection_without_the_mutexes_of_its_thread(
+def test_a_signal_handler_releases_mutexes_while_it_awaits_a_connection(
     awaited: str, postgresql: PostgreSQLLockServer, connect: Connect
 ) -> None:
     from fencedlock._backends.postgresql.pool import Loan
@@ -320,7 +316,7 @@ def test_a_handler_waits_for_a_connection_without_the_mutexes_of_its_thread(
             client.ping()
 
 
-def test_with_two_connections_waiters_poll(
+def test_waiters_poll_if_max_connections_is_two(
     database: Database, connect: Connect, contender: NewContender
 ) -> None:
     holder = connect(database.url(application_name="holder"))
@@ -349,7 +345,7 @@ def test_with_two_connections_waiters_poll(
         (redis.Redis(), 5, "only to PostgreSQL"),
     ],
 )
-def test_a_limit_that_cannot_work_is_refused(url: object, count: Any, words: str) -> None:
+def test_an_invalid_max_connections_is_rejected(url: object, count: Any, words: str) -> None:
     pytest.importorskip("psycopg", exc_type=ImportError)
     with pytest.raises(fencedlock.ConfigurationError, match=words):
         fencedlock.connect(url, max_connections=count)

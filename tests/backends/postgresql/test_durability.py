@@ -1,36 +1,26 @@
-"""What a crash, a failover, an outage and a step of the clock do to locks and tokens."""
+"""Durability of locks and tokens across PostgreSQL crashes, failovers, outages and clock steps."""
 
 from __future__ import annotations
 
-import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 import fencedlock
-from fencedlock._cli import main
 from tests.backends.postgresql.databases import (
     Database,
-    NewDatabase,
     NewPostgreSQL,
     require_standby,
     url_of,
 )
+from tests.backends.postgresql.helpers import QUIET, crash
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
-from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.proxy import HOLD
 from tests.support.waiting import eventually, is_free, queue_up, reaches
 
 pytestmark = pytest.mark.slow
-
-QUIET = {"autovacuum": "off", "bgwriter_lru_maxpages": "0", "wal_writer_delay": "10s"}
-
-
-def crash(server: PostgreSQLLockServer) -> None:
-    server.kill()
-    server.start()
 
 
 @pytest.mark.parametrize("synchronous_commit", ["on", "off"])
@@ -55,7 +45,7 @@ def test_a_crash_loses_no_grant_renewal_or_release(
     eventually(lambda: is_free(client, "x"))
 
 
-def test_a_hand_off_is_as_durable_as_its_waiter_wants(
+def test_a_hand_off_uses_the_durable_setting_of_the_waiter(
     start: NewPostgreSQL, connect: Connect
 ) -> None:
     server = start(**QUIET)
@@ -257,54 +247,3 @@ def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
         with each.RLock("x").within(60) as token:
             assert token > before
             before = token
-
-
-# --- fencedlock doctor
-
-
-def findings(url: str, capfd: pytest.CaptureFixture[str]) -> str:
-    main(["doctor", "--json", "--url", url])
-    found = json.loads(capfd.readouterr().out)["findings"]
-    return "\n".join(f"{each['severity']}: {each['text']}" for each in found)
-
-
-def test_the_doctor_names_what_can_lose_a_grant(
-    start: NewPostgreSQL, capfd: pytest.CaptureFixture[str]
-) -> None:
-    server = start(autovacuum="off")
-    server.standby()
-    server.sql("CREATE ROLE joe LOGIN; GRANT CREATE ON DATABASE postgres TO joe")
-    report = findings(f"{server.url}?user=joe", capfd)
-    assert "ok: waiters are woken by notifications" in report
-    for risk in ("fsync is off", "autovacuum is off", "replication is asynchronous"):
-        assert f"warning: {risk}" in report
-    assert "durable=false" in findings(f"{server.url}?durable=false", capfd)
-
-
-def test_the_doctor_says_that_waiters_poll_behind_a_pooler(
-    new_database: NewDatabase, capfd: pytest.CaptureFixture[str]
-) -> None:
-    database = new_database("pgbouncer")
-    report = findings(database.url(), capfd)
-    assert "waiters poll" in report
-    assert "listen_url=" in report
-    assert "error:" not in report
-    assert "woken by" in findings(database.url(listen_url=database.direct_url()), capfd)
-
-
-def test_the_doctor_gives_the_safe_use_of_a_pooler_and_of_vacuum_full(
-    new_database: NewDatabase, capfd: pytest.CaptureFixture[str]
-) -> None:
-    import psycopg
-
-    database = new_database("pgbouncer")
-    own_role = database.new_role("SUPERUSER")
-    with closing(psycopg.connect(database.url(application_name="shop"))) as application:
-        application.execute("SELECT 1")
-        shared = findings(database.url(), capfd)
-        separate = findings(database.url(own_role), capfd)
-    assert "warning: another program uses the same role" in shared
-    assert "another program" not in separate
-    assert "a role of their own" in separate
-    assert "VACUUM FULL" in separate
-    assert "a role of their own" not in findings(database.direct_url(), capfd)

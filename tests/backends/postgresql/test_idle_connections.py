@@ -1,4 +1,4 @@
-"""A client that neither holds nor waits closes its connections, so that the database can sleep."""
+"""A client without holders or waiters closes its connections, so that the database can suspend."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_an_idle_listener_stops_reconnecting(
 def test_a_waiter_that_joins_while_the_listener_closes_is_notified(
     late: str, set_idle: SetIdle, database: Database, connect: Connect, contender: NewContender
 ) -> None:
-    """The request names a bell whose connection ends before the waiter begins to sleep."""
+    """The request refers to a listener connection that closes before the waiter sleeps."""
     set_idle(3600)
     holder = connect(database.url(application_name="holder"), ttl=3600)
     lock = holder.FairLock("x")

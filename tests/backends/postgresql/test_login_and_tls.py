@@ -1,4 +1,4 @@
-"""The ways to reach and log in to PostgreSQL, and the errors if one of them is wrong."""
+"""Connecting to PostgreSQL: addresses, passwords and TLS, and the errors if they are wrong."""
 
 from __future__ import annotations
 
@@ -72,10 +72,12 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgreSQLLock
     server.close()
 
 
-# --- what works
+# --- successful connections
 
 
-def test_a_socket_folder(postgresql: PostgreSQLLockServer, connect: Connect, name: str) -> None:
+def test_a_client_connects_by_unix_socket_or_a_list_of_hosts(
+    postgresql: PostgreSQLLockServer, connect: Connect, name: str
+) -> None:
     folder = str(postgresql.socket_folder)
     with connect(postgresql.url).RLock(name):
         for rest in (
@@ -88,7 +90,7 @@ def test_a_socket_folder(postgresql: PostgreSQLLockServer, connect: Connect, nam
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["login", "query", "variables", "pgpass", "service"])
-def test_the_ways_to_give_a_password(
+def test_a_password_can_come_from_the_url_the_environment_or_a_file(
     way: str,
     guarded: PostgreSQLLockServer,
     connect: Connect,
@@ -123,7 +125,7 @@ def test_the_ways_to_give_a_password(
 
 
 @pytest.mark.slow
-def test_tls(
+def test_tls_works_and_wrong_tls_options_are_reported(
     own_server: Callable[..., PostgreSQLLockServer],
     connect: Connect,
     contender: NewContender,
@@ -153,32 +155,34 @@ def test_tls(
     assert waiter.answer()
 
 
-# --- what does not
+# --- connection errors
 
 
-def test_a_closed_port(assert_told: AssertTold) -> None:
+def test_a_closed_port_is_reported_as_a_wrong_address(assert_told: AssertTold) -> None:
     url = f"postgresql://joe:{SECRET}@127.0.0.1:{free_port()},127.0.0.1:{free_port()}/db"
     assert_told(url, r"127\.0\.0\.1.*check the address")
 
 
-def test_a_missing_socket(assert_told: AssertTold) -> None:
+def test_a_missing_socket_is_reported_as_a_wrong_address(assert_told: AssertTold) -> None:
     assert_told(f"postgresql://joe:{SECRET}@%2Fno%2Fsuch/db", "/no/such.*check the address")
 
 
-@pytest.mark.slow  # the resolver may be
+@pytest.mark.slow  # the DNS lookup may be slow
 @pytest.mark.parametrize("host", ["a.invalid", "a..b"])
-def test_an_unknown_host(host: str, connect: Connect) -> None:
+def test_an_unknown_host_is_reported_as_a_wrong_address(host: str, connect: Connect) -> None:
     with pytest.raises(fencedlock.BackendError, match="check the address"):
         connect(f"postgresql://{host}/db", outage_timeout=FOR_EVER).RLock("x").acquire()
 
 
 @pytest.mark.parametrize("sslmode", ["prefer", "disable"])
-def test_a_web_server(sslmode: str, web_server: str, assert_told: AssertTold) -> None:
+def test_a_web_server_is_reported_as_a_wrong_address(
+    sslmode: str, web_server: str, assert_told: AssertTold
+) -> None:
     assert_told(f"postgresql://joe:{SECRET}@{web_server}/db?sslmode={sslmode}", "check the address")
 
 
 @pytest.mark.slow
-def test_redis_and_etcd_do_not_respond_to_the_handshake(
+def test_a_redis_or_etcd_server_is_reported_as_a_wrong_address(
     server: RedisServer, etcd_server: EtcdServer, connect: Connect
 ) -> None:
     for address in (f"127.0.0.1:{server.port}", etcd_server.endpoint):
@@ -195,7 +199,7 @@ def test_redis_and_etcd_do_not_respond_to_the_handshake(
         ("etcd", "is not etcd|that etcd listens"),
     ],
 )
-def test_another_scheme_at_postgresql(
+def test_a_redis_or_etcd_url_that_points_at_postgresql_is_reported(
     scheme: str, words: str, postgresql: PostgreSQLLockServer, connect: Connect
 ) -> None:
     client = connect(f"{scheme}://127.0.0.1:{postgresql.port}", outage_timeout=FOR_EVER)
@@ -210,7 +214,7 @@ def test_another_scheme_at_postgresql(
         (f"joe:{SECRET}", "postgres", "check the user and the password"),
         ("joe", "postgres", "check the user and the password"),
         ("joe", f"postgres?password={SECRET}", "check the user and the password"),
-        # To replace a password by asterisks would give this one away.
+        # Masking the word "password" in the message would reveal that it is the password.
         ("joe:password", "postgres", "password authentication failed"),
         (f"ann:{SECRET}", "postgres", "allow this client in pg_hba.conf"),
         (f"postgres:{SECRET}", "missing", '"missing" does not exist'),
@@ -222,19 +226,23 @@ def test_another_scheme_at_postgresql(
     ],
     ids=ascii,
 )
-def test_a_refused_login(
+def test_a_failed_login_reports_its_cause(
     login: str, rest: str, words: str, guarded: PostgreSQLLockServer, assert_told: AssertTold
 ) -> None:
     assert_told(f"postgresql://{login}@127.0.0.1:{guarded.port}/{rest}", words)
 
 
-def test_a_role_that_may_not_connect(database: Database, assert_told: AssertTold) -> None:
+def test_a_missing_connect_privilege_is_reported(
+    database: Database, assert_told: AssertTold
+) -> None:
     database.sql(f"REVOKE CONNECT ON DATABASE {database.name} FROM PUBLIC")
     assert_told(database.url(database.new_role(), password=SECRET), "CONNECT privilege")
 
 
 @pytest.mark.slow
-def test_what_pgbouncer_refuses(new_database: NewDatabase, assert_told: AssertTold) -> None:
+def test_options_and_users_that_pgbouncer_rejects_are_reported(
+    new_database: NewDatabase, assert_told: AssertTold
+) -> None:
     database = new_database("pgbouncer")
     assert_told(database.url(options="-c work_mem=1MB"), "pooler does not accept")
     assert_told(database.url("nobody", password=SECRET), "check the .*user")
@@ -269,7 +277,9 @@ def test_a_wrong_listen_url_is_logged_without_its_password(
 
 
 @pytest.mark.parametrize("command", ["ls", "doctor", "demo", "run x"])
-def test_the_commands(command: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_cli_commands_report_a_wrong_address_without_the_password(
+    command: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     program = ["--", "true"] if command == "run x" else []
     url = f"postgres://joe:{SECRET}@127.0.0.1:{free_port()}/db?outage_timeout={FOR_EVER}"
     assert main([*command.split(), "--url", url, *program]) == (125 if program else 2)

@@ -22,7 +22,7 @@ from tests.support.waiting import eventually, queue_up, reaches
 pytestmark = pytest.mark.slow
 
 NEVER = "connect_timeout=3600"
-"""A client that waits for a silent host then fails the test, however slow the machine is."""
+"""With this option, a client that waits for an unresponsive host fails the test on any machine."""
 
 
 @pytest.mark.parametrize("old_primary", ["killed", "frozen", "alive"])
@@ -54,7 +54,7 @@ def test_holders_waiters_and_new_clients_follow_a_failover(
     assert waiter.ask("token", "x") > token
 
 
-def test_an_old_primary_does_not_refuse_a_secret_of_the_new_one(
+def test_attach_finds_a_lock_detached_on_the_new_primary(
     start: NewPostgreSQL, connect: Connect
 ) -> None:
     primary = start()
@@ -71,7 +71,7 @@ def test_an_old_primary_does_not_refuse_a_secret_of_the_new_one(
         assert attached == token
 
 
-def test_a_standby_is_tried_again_while_the_old_primary_is_silent(
+def test_a_standby_is_retried_while_the_old_primary_is_unresponsive(
     start: NewPostgreSQL, connect: Connect, contender: NewContender
 ) -> None:
     primary = start()
@@ -87,7 +87,7 @@ def test_a_standby_is_tried_again_while_the_old_primary_is_silent(
 
 
 @pytest.mark.parametrize("has_another_replica", [False, True])
-def test_a_distant_new_primary_wins_over_an_old_one_that_is_alive(
+def test_a_slow_new_primary_is_preferred_to_a_running_old_primary(
     has_another_replica: bool, start: NewPostgreSQL, connect: Connect
 ) -> None:
     primary = start()
@@ -107,7 +107,7 @@ def test_a_distant_new_primary_wins_over_an_old_one_that_is_alive(
     assert not waiting_commits(primary)
 
 
-def test_silent_hosts_are_skipped(
+def test_unresponsive_hosts_are_skipped(
     postgresql: PostgreSQLLockServer, connect: Connect, name: str
 ) -> None:
     with ExitStack() as stack:

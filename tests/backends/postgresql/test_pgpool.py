@@ -12,7 +12,7 @@ import pytest
 
 from fencedlock._cli import main
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
-from tests.backends.postgresql.test_schema import exercise
+from tests.backends.postgresql.helpers import exercise
 from tests.fencing.test_postgresql_lock_fence_drivers import done, each_driver, opened
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PgpoolServer, PostgreSQLLockServer
@@ -104,7 +104,7 @@ def test_the_doctor_warns_of_an_unsafe_setting(
     assert [each for each in UNSAFE if each in warnings] == [setting]
 
 
-def test_the_doctor_names_the_setting_if_the_locks_bypass_pgpool(
+def test_doctor_only_mentions_the_pgpool_setting_on_a_direct_url(
     primary: PostgreSQLLockServer, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert "failover_on_backend_shutdown" in doctor(primary.url, capfd, "ok")

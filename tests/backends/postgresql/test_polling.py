@@ -1,4 +1,4 @@
-"""Waiters that get no notifications: who polls, how often, and whose turn that keeps."""
+"""Polling on PostgreSQL: which waiters poll, how often, and when they lose their turn."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def link(postgresql: PostgreSQLLockServer) -> Iterator[PostgreSQLProxy]:
         yield link
 
 
-def test_the_interval_follows_the_pace_of_the_queue(calls: Calls) -> None:
+def test_the_poll_interval_grows_with_queue_position_and_elapsed_time(calls: Calls) -> None:
     def intervals_ms() -> list[float]:
         return [int(calls.acquire(each, EXCLUSIVE, mode="join")[3]) / 1000 for each in "abc"]
 
@@ -38,7 +38,7 @@ def test_the_interval_follows_the_pace_of_the_queue(calls: Calls) -> None:
     assert intervals_ms() == [250, 250, 250]
 
 
-def test_a_poll_keeps_the_turns_of_its_client_until_the_next_is_overdue(calls: Calls) -> None:
+def test_a_clients_waiters_are_skipped_once_its_next_poll_is_overdue(calls: Calls) -> None:
     calls.acquire("holder", WRITE)
     for claim, permits in (("a/1", READ), ("a/2", WRITE), ("b/1", READ)):
         calls.acquire(claim, permits, mode="join")

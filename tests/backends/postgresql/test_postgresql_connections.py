@@ -1,11 +1,11 @@
-"""A client needs few connections, leaves no state in a pooler's sessions, and wakes its waiters."""
+"""A client needs only a few PostgreSQL connections, even under load or after timeouts."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, closing
+from contextlib import closing
 from typing import Any
 
 import psutil
@@ -13,16 +13,15 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from tests.backends.postgresql.databases import Database, NewDatabase
+from tests.backends.postgresql.databases import Database
 from tests.support.contenders import visit
-from tests.support.fixture_types import Connect, NewContender
-from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer
+from tests.support.fixture_types import Connect
+from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.proxy import HOLD
-from tests.support.waiting import eventually, is_free, queue_up, reaches
+from tests.support.waiting import eventually, is_free, reaches
 
 MAX_CONNECTIONS = 3
 CROWD = 1000
-BELLS = "SELECT bell FROM fencedlock.waiters WHERE bell IS NOT NULL"
 
 
 def in_threads(client: fencedlock.Client, names: list[str]) -> list[fencedlock.FencingToken]:
@@ -83,7 +82,7 @@ def test_a_thousand_waiters_share_three_connections(
 
 
 @pytest.mark.slow
-def test_timeouts_do_not_multiply_the_connections_that_are_being_opened(
+def test_timeouts_do_not_pile_up_connection_attempts(
     postgresql: PostgreSQLLockServer, connect: Connect
 ) -> None:
     with closing(postgresql.proxy()) as link:
@@ -122,203 +121,6 @@ def test_a_client_waits_until_the_server_has_a_free_connection(
             token = threads.submit(visit, connect(server.url).RLock("x"))
             eventually(lambda: "too many clients" in caplog.text)
         assert token.result(60)
-
-
-# --- poolers
-
-
-def state_of_sessions(database: Database) -> list[Any]:
-    """Return the channels, settings, statements and locks of all of PgBouncer's sessions."""
-    import psycopg
-
-    query = (
-        "SELECT pg_listening_channels()"
-        " UNION ALL SELECT name FROM pg_settings WHERE source = 'session'"
-        "   AND name NOT IN ('application_name', 'client_encoding') AND name !~ '^transaction_'"
-        " UNION ALL SELECT name FROM pg_prepared_statements"
-        " UNION ALL SELECT 'durable' WHERE current_setting('fencedlock.commit', true) <> ''"
-        " UNION ALL SELECT locktype FROM pg_locks"
-        "   WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
-    )
-    state = []
-    with ExitStack() as stack:  # Each open transaction occupies another session.
-        for _ in database.sql(
-            "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
-            " AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
-        )[:10]:
-            connection = stack.enter_context(closing(psycopg.connect(database.url())))
-            state += connection.execute(query).fetchall()
-    return state
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("round_robin", "size"), [("0", "10"), ("1", "2")])
-def test_no_state_is_left_in_the_sessions_of_a_busy_pooler(
-    round_robin: str, size: str, own_server: Callable[..., PgBouncerServer], connect: Connect
-) -> None:
-    server = own_server(
-        "pgbouncer", pgbouncer_server_round_robin=round_robin, pgbouncer_default_pool_size=size
-    )
-    database = Database(server)
-
-    def contend(_number: int) -> None:
-        for _ in range(5):  # Each new client tests whether it may listen.
-            with connect(database.url()) as client:
-                assert not client.FairLock("x").acquire(timeout=0.05)
-
-    with connect(database.url(), socket_timeout=60, ttl=200).RLock("x"):
-        with ThreadPoolExecutor(8) as threads:
-            list(threads.map(contend, range(8)))
-        contend(0)
-        assert state_of_sessions(database) == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("way", "is_notified"),
-    [
-        ("transaction mode", False),
-        ("session mode", True),
-        ("listen_url", True),
-        ("listen_url of the pooler", False),
-        ("listen_url of another database", False),
-    ],
-)
-def test_waiters_are_notified_where_that_works_and_poll_elsewhere(
-    way: str,
-    is_notified: bool,
-    new_database: NewDatabase,
-    own_server: Callable[..., PgBouncerServer],
-    connect: Connect,
-    contender: NewContender,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    if way == "session mode":
-        database = Database(own_server("pgbouncer", pgbouncer_pool_mode="session"))
-    else:
-        database = new_database("pgbouncer")
-    listen_url = {
-        "listen_url": database.direct_url(),
-        "listen_url of the pooler": database.url(),
-        "listen_url of another database": database.server.direct.url,
-    }.get(way, "")
-    holder = connect(database.url(), ttl=3600)
-    waiter = contender("thread", connect(database.url(listen_url=listen_url), ttl=3600))
-    with holder.FairLock("x"):
-        queue_up(holder, "x", waiter)
-        eventually(lambda: database.notified_waiters() == [is_notified])
-        if listen_url and not is_notified:
-            eventually(lambda: "Set listen_url= to a URL of the same database" in caplog.text)
-        else:
-            assert not caplog.text
-    assert waiter.answer()
-
-
-@pytest.mark.slow
-def test_a_restart_of_the_pooler_costs_no_lock_and_no_place(
-    own_server: Callable[..., PgBouncerServer], connect: Connect, contender: NewContender
-) -> None:
-    server = own_server("pgbouncer")
-    client = connect(server.url, ttl=3600)
-    waiter = contender("thread", connect(server.url, ttl=3600))
-    lock = client.FairLock("x")
-    with lock:
-        queue_up(client, "x", waiter)
-        before = client.inspect("x").waiters[0].owner
-        server.kill_pooler()
-        server.start()
-        lock.renew()
-    assert waiter.answer()
-    assert client.inspect("x").owner == before
-
-
-# --- waking
-
-
-def test_a_notification_never_grants_a_lock(
-    database: Database, connect: Connect, contender: NewContender
-) -> None:
-    """Any role can send one."""
-    holder = connect(database.url(), ttl=3600)
-    with closing(database.server.proxy()) as link:
-        url = link.url.replace("/postgres?", f"/{database.name}?")
-        waiter = contender("thread", connect(url, ttl=3600))
-        with holder.FairLock("x") as token:
-            queue_up(holder, "x", waiter)
-            (bell,) = eventually(lambda: database.sql(BELLS))
-            claim = holder.inspect("x").waiters[0].owner
-            with database.connect(user=database.new_role()) as guest:
-                for payload in (f"{claim} {2**62} 0", "", claim):
-                    link.requests.clear()
-                    guest.execute("SELECT pg_notify(%s, %s)", [f"fencedlock_{bell}", payload])
-            link.wait_for(lambda: any(link.is_call(each, "acquire") for each in link.requests))
-            assert not waiter.answered()
-        assert waiter.answer()
-        assert int(token) < int(waiter.ask("token", "x")) < 2**62
-        waiter.ask("release", "x")
-
-
-def test_the_listener_reconnects(
-    database: Database, connect: Connect, contender: NewContender
-) -> None:
-    client = connect(database.url(), ttl=3600)
-    waiter = contender("thread", client)
-    with connect(database.url()).FairLock("x"):
-        queue_up(client, "x", waiter)
-        before = eventually(lambda: database.sql(BELLS))
-        (listener,) = database.listeners()
-        database.sql("SELECT pg_terminate_backend(%s)", [listener])
-        eventually(lambda: database.sql(BELLS) not in ([], before))
-    assert waiter.answer()
-
-
-@pytest.mark.slow
-def test_a_server_that_ends_idle_sessions_costs_no_lock_and_no_hand_off(
-    new_database: NewDatabase, connect: Connect, contender: NewContender
-) -> None:
-    database = new_database("postgresql18")
-    client = connect(database.url(options="-c idle_session_timeout=200"), ttl=3600)
-    waiter = contender("thread", client)
-    lock = client.FairLock("x")
-    with lock:
-        queue_up(client, "x", waiter)
-        for _ in range(2):
-            before = set(eventually(database.sessions))
-            eventually(lambda before=before: before.isdisjoint(database.sessions()))  # type: ignore[misc]
-        lock.renew()
-    assert waiter.answer()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
-def test_a_killed_first_waiter_is_skipped(
-    kind: str, new_database: NewDatabase, connect: Connect, contender: NewContender
-) -> None:
-    database = new_database(kind)
-    client = connect(database.url(), ttl=3600)
-    first, second = contender("process", client), contender("thread", client)
-    with client.FairLock("x"):
-        queue_up(client, "x", first, second)
-        first.kill()
-        eventually(lambda: len(database.listeners()) == (kind == "direct"))
-    assert second.answer()
-    assert not second.ask("abandoned", "x")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
-def test_waiters_get_the_lock_in_the_order_of_their_arrival(
-    kind: str, new_database: NewDatabase, connect: Connect
-) -> None:
-    database = new_database(kind)
-    clients = [connect(database.url()) for _ in range(8)]
-    turns = []
-    with ThreadPoolExecutor(32) as threads, clients[0].FairLock("x"):
-        for number in range(32):
-            turns.append(threads.submit(visit, clients[number % 8].FairLock("x")))
-            eventually(lambda: len(clients[0].inspect("x").waiters) == len(turns))
-    tokens = [turn.result() for turn in turns]
-    assert tokens == sorted(tokens)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Rare orders of events, which the tests bring about by calling the SQL functions step by step."""
+"""Race conditions in the SQL functions, reproduced by calling the functions step by step."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fencedlock._backends.postgresql.schema import DDL
-from tests.backends.postgresql.calls import NEVER_US
+from tests.backends.postgresql.calls import HOUR_US, NEVER_US
 from tests.support.any_server import shared_server
 from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import LockServer
@@ -20,8 +20,6 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.slow
 
 NewSession = Callable[[], Any]
-
-HOUR_US = 3600 * 10**6
 
 
 @pytest.fixture
@@ -40,7 +38,7 @@ def session(_servers: dict[str, LockServer], short_folder: Path) -> Iterator[New
 
 
 def call(connection: Any, function: str) -> list[str]:
-    """Return the words of the value of a function."""
+    """Call an SQL function, and return its result split into words."""
     return str(connection.execute(f"SELECT fencedlock.{function}").fetchone()[0]).split()
 
 
@@ -86,10 +84,10 @@ def test_a_batch_that_sweeps_does_not_deadlock_with_another_batch(session: NewSe
     assert keys == [("a",), ("m",), ("z",)]
 
 
-def test_the_next_waiter_learns_of_a_short_lease_that_was_granted_after_a_checked_transaction(
+def test_a_short_grant_after_a_blocker_notifies_the_next_waiter(
     session: NewSession,
 ) -> None:
-    """Otherwise it would sleep until its next keepalive, even if the new holder died."""
+    """Otherwise the waiter would sleep until its next keepalive, even if the new holder died."""
     requests, checked, listener = session(), session(), session()
     listener.execute("LISTEN fencedlock_7; SELECT pg_advisory_lock(7)")
     token = acquire(requests, "k", "holder")[2]

@@ -1,4 +1,4 @@
-"""One transaction renews few leases, so thousands of leases take many round trips."""
+"""Renewals on PostgreSQL when a client holds so many locks that it needs many round trips."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.fixture_types import Connect
 
 
 @pytest.mark.slow
-def test_a_short_lease_is_renewed_between_the_round_trips_for_many_long_ones(
+def test_renewing_many_long_leases_does_not_starve_a_short_lease(
     database: Database, connect: Connect
 ) -> None:
     with closing(database.server.proxy()) as link:

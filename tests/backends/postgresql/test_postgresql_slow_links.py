@@ -1,4 +1,4 @@
-"""With the server 300 ms away, waiting for one lock does not cost another one."""
+"""On a 300 ms link to PostgreSQL, waiting for a lock does not block the renewal of other locks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 import pytest
 
 import fencedlock
-from tests.backends.postgresql.test_connection_pool import pool_of
+from tests.backends.postgresql.helpers import pool_of
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PostgreSQLLockServer, PostgreSQLProxy
 from tests.support.waiting import eventually
@@ -33,7 +33,7 @@ def assert_is_renewed(lock: fencedlock.Lock, link: PostgreSQLProxy) -> None:
 
 
 @pytest.mark.parametrize("kind", ["thread", "task"])
-def test_a_waiter_that_gives_up_does_not_close_the_connection_for_renewals(
+def test_an_acquire_timeout_does_not_close_the_renewal_connection(
     kind: str,
     postgresql: PostgreSQLLockServer,
     link: PostgreSQLProxy,
@@ -58,7 +58,7 @@ def test_a_waiter_that_gives_up_does_not_close_the_connection_for_renewals(
         assert any(keeps_connection() for _ in range(3))
 
 
-def test_a_cleanup_does_not_keep_the_heartbeat_behind_a_crowd(
+def test_a_cleanup_behind_many_queued_requests_does_not_block_renewals(
     link: PostgreSQLProxy, connect: Connect, name: str
 ) -> None:
     far = connect(link.url)
@@ -73,7 +73,7 @@ def test_a_cleanup_does_not_keep_the_heartbeat_behind_a_crowd(
         link.round_trip_seconds = 0.0
 
 
-def test_the_keepalives_of_a_crowd_do_not_displace_a_renewal(
+def test_the_keepalives_of_many_waiters_do_not_starve_a_renewal(
     postgresql: PostgreSQLLockServer, link: PostgreSQLProxy, connect: Connect, name: str
 ) -> None:
     link.round_trip_seconds = 0.0

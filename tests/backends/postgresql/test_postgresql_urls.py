@@ -1,4 +1,4 @@
-"""A ``postgresql://`` URL means what it means to libpq, and nothing shows its password."""
+"""``postgresql://`` URLs are parsed as libpq parses them, and their passwords are never shown."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def parameters_of(client: fencedlock.Client) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("rest", LIKE_LIBPQ)
-def test_a_url_means_what_it_means_to_libpq(rest: str, connect: Connect) -> None:
+def test_a_url_is_parsed_as_libpq_parses_it(rest: str, connect: Connect) -> None:
     expected = conninfo.conninfo_to_dict(f"postgresql://{rest}")
     if not expected.get("port", "1").strip(",") and "port=" not in rest:
         del expected["port"]
@@ -89,7 +89,7 @@ DRIVERS = ["psycopg", "psycopg_async", "psycopg2cffi", "asyncpg", "pg8000", "py-
 
 
 @pytest.mark.parametrize("scheme", ["postgres", *[f"postgresql+{each}" for each in DRIVERS]])
-def test_other_spellings_of_the_scheme(scheme: str, connect: Connect) -> None:
+def test_scheme_aliases_are_equivalent_to_postgresql(scheme: str, connect: Connect) -> None:
     usual = connect("postgresql://joe@h/db")
     other = connect(f"{scheme}://joe@h/db")
     assert parameters_of(other) == parameters_of(usual)
@@ -116,7 +116,7 @@ def test_other_spellings_of_the_scheme(scheme: str, connect: Connect) -> None:
         ("prepared_statement_cache_size=0", ""),
     ],
 )
-def test_the_options_of_sqlalchemy_and_asyncpg(
+def test_sqlalchemy_and_asyncpg_options_are_translated_for_libpq(
     query: str, for_libpq: str, connect: Connect
 ) -> None:
     ours = connect(f"postgresql+asyncpg:///db?{query}")
@@ -125,7 +125,7 @@ def test_the_options_of_sqlalchemy_and_asyncpg(
     assert realm_of(ours) == realm_of(usual)
 
 
-def test_our_own_options_do_not_reach_libpq(connect: Connect) -> None:
+def test_fencedlock_options_are_not_passed_to_libpq(connect: Connect) -> None:
     options = "durable=false&ttl=5&namespace=shop&listen_url=postgres%3A%2F%2Fg%2Fdb"
     client = connect(f"postgresql://h/db?{options}")
     assert parameters_of(client) == parameters_of(connect("postgresql://h/db"))
@@ -164,7 +164,7 @@ def test_credentials_and_options_do_not_change_the_realm(connect: Connect) -> No
         "h/db?listen_url=postgresql://joe:S3cret@g/db",
     ],
 )
-def test_a_client_shows_no_password(rest: str, connect: Connect) -> None:
+def test_reprs_do_not_contain_the_password(rest: str, connect: Connect) -> None:
     client = connect(f"postgresql://{rest}")
     backend: Any = client._state.backend
     shown = (
@@ -207,7 +207,7 @@ def test_a_client_shows_no_password(rest: str, connect: Connect) -> None:
         ("joe:S3cret@h/db?quarantine=5", "quarantine"),
     ],
 )
-def test_a_wrong_url_is_refused_without_its_password(rest: str, words: str) -> None:
+def test_an_invalid_url_is_rejected_without_showing_its_password(rest: str, words: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match=words) as caught:
         fencedlock.connect(f"postgresql://{rest}")
     assert SECRET not in everything_told(caught.value)

@@ -5,23 +5,12 @@ from __future__ import annotations
 import pytest
 
 import fencedlock
+from tests.backends.postgresql.calls import HOUR_US, WEEK_US
 from tests.backends.postgresql.databases import Database
+from tests.backends.postgresql.helpers import age, names
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import queue_up
-
-HOUR_US = 3600 * 10**6
-WEEK_US = 7 * 24 * HOUR_US
-
-
-def age(database: Database, by_us: int) -> None:
-    """Move the ends of all leases into the past, and make a sweep due."""
-    database.sql("UPDATE fencedlock.locks SET until_us = until_us - %s", [by_us])
-    database.sql("UPDATE fencedlock.sweeps SET due_us = 0")
-
-
-def names(database: Database) -> set[str]:
-    return set(database.sql("SELECT split_part(key, '/', 2) FROM fencedlock.locks"))
 
 
 def test_only_idle_names_are_removed(database: Database, connect: Connect) -> None:
@@ -45,7 +34,7 @@ def test_only_idle_names_are_removed(database: Database, connect: Connect) -> No
 
 
 @pytest.mark.slow
-def test_a_name_stays_while_it_has_a_waiter_or_a_checked_transaction(
+def test_a_row_is_kept_while_it_has_a_waiter_or_a_checked_transaction(
     database: Database, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(database.url(), ttl=3600)

@@ -12,31 +12,13 @@ from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._cli import main
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
+from tests.backends.postgresql.helpers import exercise
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.programs import ROOT
 from tests.support.waiting import eventually, is_free, queue_up
 
 STARTERS = 20
-
-
-def exercise(client: fencedlock.Client, contender: NewContender, name: str = "x") -> None:
-    """Use each of the server's operations, and check the results."""
-    lock = client.FairLock(name)
-    waiter = contender("thread", client)
-    with lock as first:
-        lock.renew(60)
-        assert not waiter.ask("acquire", name, timeout=0.01)
-        eventually(lambda: not client.inspect(name).waiters)
-        queue_up(client, name, waiter)
-        assert name in [info.name for info in client.locks(name[:-1])]
-    assert waiter.answer()
-    second = waiter.ask("token", name)
-    assert second > first
-    waiter.ask("detach", name)
-    assert client.force_release(name) == second
-    client.raise_floor(second)
-    assert is_free(client, name)
 
 
 START_TOGETHER = """
@@ -84,7 +66,7 @@ def grants_in_error(client: fencedlock.Client, words: str) -> str:
 
 
 @pytest.mark.parametrize("is_hardened", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_the_error_tells_a_role_without_privileges_what_it_needs(
+def test_a_permission_error_lists_the_required_grants(
     is_hardened: bool, database: Database, connect: Connect, contender: NewContender
 ) -> None:
     role = f'The "app" of {database.name}'
@@ -107,7 +89,7 @@ def test_a_role_needs_only_a_schema_of_its_own(database: Database, connect: Conn
 
 
 @pytest.mark.slow
-def test_a_release_works_again_when_the_privileges_are_back(
+def test_a_release_is_retried_until_privileges_are_restored(
     database: Database, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     role = database.new_role("SUPERUSER")
@@ -188,7 +170,7 @@ def test_tokens_keep_rising_after_a_restart_without_data(
         ("postgresql", "plpgsql.variable_conflict = use_column"),
     ],
 )
-def test_the_settings_of_the_database_do_not_matter(
+def test_locks_work_with_unusual_database_settings(
     kind: str,
     setting: str,
     new_database: NewDatabase,
@@ -243,7 +225,7 @@ BEGIN
     END LOOP;
 END $$
 """
-"""Hides nearly all built-in functions and operators, and some types and views, behind others."""
+"""Shadows nearly all built-in functions and operators, and some types and views."""
 
 
 @pytest.mark.slow
@@ -282,45 +264,3 @@ def test_no_object_is_taken_from_the_search_path(
         "gate_v1",
         "token_gate_v1",
     }
-
-
-ODD_NAMES = [
-    *("a\0b", "'", "''", "\\", "\\'", '"', "%", "%27", "_", "$$", "a/b", " ", "\n", "sweep"),
-    *("\u00e4", "a\u0308", "\U0001f512", "'; DROP SCHEMA fencedlock CASCADE; --"),
-    *("x" * 4096, "x" * 4095 + "y", "\U0001f512" * 1024, "x" * 289, "x" * 290),
-]
-
-
-@pytest.mark.parametrize(
-    "encoding",
-    ["UTF8", *(pytest.param(each, marks=pytest.mark.slow) for each in ("LATIN1", "SQL_ASCII"))],
-)
-def test_any_name_is_a_lock_of_its_own(
-    encoding: str, new_database: NewDatabase, connect: Connect
-) -> None:
-    client = connect(new_database(options=f"ENCODING {encoding} TEMPLATE template0").url())
-    locks = [client.RLock(name) for name in ODD_NAMES]
-    for lock in locks:
-        assert lock.acquire(blocking=False)
-    assert sorted(info.name for info in client.locks()) == sorted(ODD_NAMES)
-    for prefix in ("%", "_", "'", "\\", "a", "x" * 4095, "\U0001f512"):
-        expected = {name for name in ODD_NAMES if name.startswith(prefix)}
-        assert {info.name for info in client.locks(prefix)} == expected
-    for lock in locks:
-        lock.release()
-    assert not list(client.locks())
-
-
-def test_namespaces_do_not_see_each_other(
-    database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
-) -> None:
-    names = {"a": "b/one", "a/b": "one", "a'": "two", "\u00e4" * 200: "three"}
-    locks = [connect(database.url(namespace=each)).RLock(name) for each, name in names.items()]
-    for lock in locks:
-        assert lock.acquire(blocking=False)
-    for namespace, name in names.items():
-        assert main(["ls", "--url", database.url(namespace=namespace)]) == 0
-        _heading, line = capfd.readouterr().out.splitlines()
-        assert name in line.split()
-    for lock in locks:
-        lock.release()

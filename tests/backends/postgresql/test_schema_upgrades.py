@@ -1,8 +1,7 @@
-"""A later release installs its SQL while this one is in use. See decision 39."""
+"""Locks keep working while a later release upgrades the schema. See decision 39."""
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
 import sys
@@ -19,6 +18,7 @@ import fencedlock
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database, NewDatabase
+from tests.backends.postgresql.helpers import next_release
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually
@@ -26,15 +26,12 @@ from tests.support.waiting import eventually
 IS_UPGRADED = "SELECT bool_and(prosrc LIKE '%next release%') FROM pg_proc WHERE proname ~ '_v1$'"
 
 
-def next_release(sql: str) -> str:
-    """Return the SQL with a higher revision, and with a change in the body of every function."""
-    sql = re.sub(r"(?<=own_revision CONSTANT integer := )\d+", r"\g<0> + 1", sql)
-    return sql.replace("AS $$\n", "AS $$ -- next release\n")
-
-
 @contextmanager
 def under_load(database: Database, connect: Connect) -> Iterator[Callable[[], None]]:
-    """Use all kinds of lock beside a long checked transaction. Yield a wait for their progress."""
+    """Use all kinds of lock in worker threads while a long checked transaction is open.
+
+    Yield a function that waits until every worker has made progress.
+    """
     stop = threading.Event()
     rounds = [0] * 4
 

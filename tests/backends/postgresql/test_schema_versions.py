@@ -11,7 +11,7 @@ import fencedlock
 from fencedlock._backends.postgresql.schema import DDL, GRANTS
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database
-from tests.backends.postgresql.test_schema_upgrades import next_release
+from tests.backends.postgresql.helpers import next_release
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually
@@ -54,7 +54,7 @@ def test_a_newer_revision_is_used_and_not_replaced(database: Database, connect: 
     assert database.sql("SELECT fencedlock.revision()") == [2]
 
 
-def test_an_operation_that_overlaps_the_conversion_is_refused(
+def test_acquire_is_rejected_if_it_overlaps_a_format_conversion(
     database: Database, connect: Connect
 ) -> None:
     lock = connect(database.url(), socket_timeout=60, ttl=600).RLock("x")
@@ -69,7 +69,7 @@ def test_an_operation_that_overlaps_the_conversion_is_refused(
     assert database.sql("SELECT token FROM fencedlock.locks") == [int(token)]
 
 
-def test_no_checked_transaction_overlaps_the_conversion(
+def test_no_checked_transaction_overlaps_a_format_conversion(
     database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=600)

@@ -1,4 +1,4 @@
-"""How PostgreSQL stores the holds of semaphores and read-write locks, and what survives faults."""
+"""The rows of ``Semaphore`` and ``RWLock`` on PostgreSQL: consistency, expiry and durability."""
 
 from __future__ import annotations
 
@@ -12,11 +12,18 @@ import pytest
 
 import fencedlock
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
-from tests.backends.postgresql.calls import EXCLUSIVE, NEVER_US, READ, SECOND_US, WRITE, Calls
+from tests.backends.postgresql.calls import (
+    EXCLUSIVE,
+    HOUR_US,
+    NEVER_US,
+    READ,
+    SECOND_US,
+    WEEK_US,
+    WRITE,
+    Calls,
+)
 from tests.backends.postgresql.databases import Database, NewPostgreSQL, require_standby, url_of
-from tests.backends.postgresql.test_durability import QUIET, crash
-from tests.backends.postgresql.test_postgresql_races import HOUR_US
-from tests.backends.postgresql.test_row_cleanup import WEEK_US, age, names
+from tests.backends.postgresql.helpers import QUIET, age, crash, names
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually, is_free
@@ -109,7 +116,7 @@ KINDS: dict[str, list[tuple[int | None, int]]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kinds", KINDS)
-def test_the_summary_equals_a_recount_after_random_operations(
+def test_the_lock_row_matches_the_holder_rows_after_random_operations(
     kinds: str, calls: Calls, database: Database
 ) -> None:
     with ExitStack() as stack:
@@ -199,7 +206,7 @@ def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
 def test_one_request_ends_thousands_of_expired_holds(kind: str, start: NewPostgreSQL) -> None:
-    """They outnumber the entries of the server's table of locks."""
+    """There are more holds than PostgreSQL's shared lock table has entries."""
     server = start(max_connections="10", max_locks_per_transaction="10")
     permits, limit = (1, 5000) if kind == "semaphore" else (READ, 0)
     with server.connect(prepare_threshold=None) as connection:
@@ -217,7 +224,7 @@ def test_one_request_ends_thousands_of_expired_holds(kind: str, start: NewPostgr
         assert calls.rows("SELECT claim FROM fencedlock.holders") == [("next",)]
 
 
-def test_a_request_that_ends_a_hold_has_its_client_wake_the_waiters(
+def test_an_acquire_that_expires_a_hold_returns_the_waiters_to_notify(
     calls: Calls, database: Database
 ) -> None:
     """The request itself must not notify, because its transaction may wait for the disk."""
@@ -236,10 +243,10 @@ def test_a_request_that_ends_a_hold_has_its_client_wake_the_waiters(
 
 @pytest.mark.parametrize("permits", [EXCLUSIVE, WRITE])
 @pytest.mark.parametrize("is_forced", [False, True])
-def test_each_copy_of_a_durable_release_has_its_client_wake_the_waiter(
+def test_a_repeated_durable_release_returns_the_waiter_to_notify(
     permits: int | None, is_forced: bool, calls: Calls, database: Database
 ) -> None:
-    """The response to the first copy may be lost."""
+    """The response to the first request may be lost."""
     with database.connect() as listener:
         listener.execute("SELECT pg_advisory_lock(7)")
         grant = calls.acquire("a", permits)[2]
@@ -293,7 +300,7 @@ def test_a_release_that_wakes_a_waiter_survives_a_crash(
     client = connect(server.url, ttl=3600)
     with server.connect() as listener, client.Semaphore("x"):
         listener.execute("SELECT pg_advisory_lock(7)")
-        server.sql(  # This waiter never asks again. Its grant would make the release durable too.
+        server.sql(  # This waiter never retries. Its grant would make the release durable too.
             "SELECT fencedlock.acquire_v1('fencedlock/x', NULL, 'w', 'h', 'join', NULL, 9, 0, "
             f"false, {HOUR_US}, 7, 0, {NEVER_US}, 0, 'semaphore', 1, 1)"
         )
@@ -328,7 +335,7 @@ def test_a_synchronous_standby_takes_over_with_the_holders_and_their_waiters(
         assert waiters[1].result(60) > read_token
 
 
-# --- the row of the name
+# --- replaced, removed and locked rows
 
 
 def test_the_holds_survive_the_replacement_of_the_row(calls: Calls) -> None:
@@ -383,7 +390,7 @@ def test_a_locked_row_of_one_hold_does_not_block_the_other_holds(
     assert_consistent(calls, set())
 
 
-# --- kinds
+# --- reusing a name for another kind of lock
 
 
 def test_a_name_changes_its_kind_only_after_its_checked_transactions(

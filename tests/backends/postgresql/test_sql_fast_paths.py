@@ -1,4 +1,4 @@
-"""The fast paths of the SQL functions do what the general code does, on generated rows."""
+"""The fast paths of the SQL functions give the same results as the general code."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def exclusive_cases() -> Iterator[Case]:
 
 
 def hand_off_cases() -> Iterator[Case]:
-    """Let the first or the second of two waiters ask, for each row whose queue begins at 1."""
+    """For each row whose queue begins at 1, let either of two waiters request the lock."""
     for case, claim in itertools.product(exclusive_cases(), "bc"):
         if case.call == CALLS[0] and case.preparation.endswith("1, 0)"):
             yield Case(
@@ -149,7 +149,7 @@ def outcomes(connection: Any, ddl: str, cases: Iterator[Case]) -> list[object]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cases", [exclusive_cases, hand_off_cases, permit_cases])
-def test_the_fast_paths_do_what_the_general_code_does(
+def test_the_sql_fast_paths_match_the_general_code(
     own_server: Callable[..., Any], cases: Callable[[], Iterator[Case]]
 ) -> None:
     fast = replaced(r"SELECT CAST\(\n.*date_part.*\n.*\n *\)", f"SELECT {NOW_US}", DDL, count=1)

@@ -25,7 +25,7 @@ from tests.backends.postgresql.databases import (
     require_standby,
     url_of,
 )
-from tests.backends.postgresql.test_durability import QUIET, crash
+from tests.backends.postgresql.helpers import QUIET, crash
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
@@ -74,7 +74,7 @@ def assert_released(client: fencedlock.Client) -> None:
 
 @pytest.fixture
 def resume(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Keeps the heartbeat's attempts to confirm releases from running, until it is called."""
+    """Pauses the background confirmation of releases. Call the returned function to resume it."""
     real = unconfirmed.run_in_background  # type: ignore[attr-defined]
     monkeypatch.setattr(unconfirmed, "run_in_background", lambda *_: None)
     return lambda: monkeypatch.setattr(unconfirmed, "run_in_background", real)
@@ -122,7 +122,7 @@ def test_one_request_confirms_many_releases(
 def test_a_grant_does_not_confirm_a_later_release(
     database: Database, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another thread can use the connection before the claimant has looked at its response."""
+    """Another thread can use the connection before the acquiring thread handles its response."""
     client = connect(database.url(), **PATIENT)
     first = client.Lock("first")
     first.acquire()
@@ -139,7 +139,7 @@ def test_a_grant_does_not_confirm_a_later_release(
         assert pending(client) == 1
 
 
-def test_a_repeated_release_leaves_the_next_holder_alone(
+def test_a_repeated_release_does_not_affect_the_next_holder(
     database: Database,
     connect: Connect,
     resume: Callable[[], None],
@@ -186,7 +186,7 @@ def test_a_confirmation_that_hangs_does_not_delay_renewals(
 
 
 def crash_one_process(server: PostgreSQLLockServer) -> None:
-    """Make the server recover from a crash while its postmaster, and its start time, stay."""
+    """Make the server recover from a crash without changing its postmaster or start time."""
     import psycopg
 
     def writer() -> int:
@@ -283,7 +283,7 @@ def test_the_release_of_a_task_is_repeated_after_its_loop_has_ended(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("resume")
-def test_closing_repeats_a_release_whose_retry_found_the_work_done(
+def test_close_repeats_a_retried_release_that_a_crash_has_undone(
     start: NewPostgreSQL, connect: Connect
 ) -> None:
     server = start(**QUIET)

@@ -1,4 +1,4 @@
-"""A server that speaks TLS."""
+"""The ``tls`` fixture: a Redis server that accepts TLS connections."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.servers import RedisServer, free_port
 
 @pytest.fixture
 def tls(own_server: Callable[..., Any], tmp_path: Path) -> tuple[RedisServer, int, Path]:
-    """A server with an additional port for TLS, that port, and the authority's certificate."""
+    """A server with an additional TLS port, that port, and the path of the CA certificate."""
     authority, port = trustme.CA(), free_port()
     certificate = authority.issue_cert("127.0.0.1")
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")

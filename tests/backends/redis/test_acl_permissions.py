@@ -1,4 +1,4 @@
-"""The documented permissions are enough for all that the library does, and for nothing else."""
+"""The documented Redis ACL allows everything that the library needs, and nothing else."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAGE = ROOT / "docs" / "deployment" / "redis.rst"
 
 
 def documented() -> list[str]:
-    """Return the rules of the user, as the documentation gives them."""
+    """Return the ACL rules that the documentation gives for the user."""
     command = named_block(PAGE, "redis-acl-command").replace("\\\n", " ")
     return shlex.split(command.partition("ACL SETUSER locker")[2])
 
@@ -37,7 +37,7 @@ def make_user(server: RedisServer, *more: str) -> str:
     return f"redis://locker:password@127.0.0.1:{server.port}/0"
 
 
-def test_each_command_that_is_sent_is_among_them_and_no_other() -> None:
+def test_the_documented_acl_lists_exactly_the_commands_that_are_sent() -> None:
     folder = ROOT / "fencedlock" / "_backends" / "redis"
     sent = {"evalsha", "eval"}
     for path in folder.rglob("*"):
@@ -70,7 +70,7 @@ def limited(server_kind: str, own_server: Callable[..., Any]) -> RedisServer:
     return server
 
 
-def test_they_are_enough(
+def test_lock_operations_work_with_the_documented_acl(
     limited: RedisServer,
     connect: Connect,
     contender: NewContender,
@@ -146,7 +146,7 @@ FORBIDDEN = [
 ]
 
 
-def test_they_are_no_more_than_that(limited: RedisServer) -> None:
+def test_the_documented_acl_forbids_other_commands_and_keys(limited: RedisServer) -> None:
     make_user(limited)
     with (
         limited.client() as raw,
@@ -165,7 +165,7 @@ def test_they_are_no_more_than_that(limited: RedisServer) -> None:
         assert raw.get("others") == b"are safe"
 
 
-def test_another_database_needs_to_be_selected(
+def test_a_nonzero_database_needs_the_select_permission(
     own_server: Callable[..., Any], connect: Connect
 ) -> None:
     server = own_server()
@@ -175,12 +175,12 @@ def test_another_database_needs_to_be_selected(
         pass
 
 
-def test_an_error_that_is_answered_ends_no_connection(
+def test_a_permission_error_does_not_close_the_connection(
     own_server: Callable[..., Any], proxy: NewProxy, connect: Connect
 ) -> None:
-    """This user may not ask which clients listen, so the subscriber can't be checked.
+    """This user may not run PUBSUB, so the check of the subscriber fails.
 
-    That must not cost a connection for each call.
+    The client must not open a new connection after each such error.
     """
     server = own_server()
     make_user(server, "-pubsub", "-scan", "+client|setname")

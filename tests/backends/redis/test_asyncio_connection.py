@@ -1,4 +1,4 @@
-"""The connection of an event loop: cuts, silence, long replies, many requests, TLS and users."""
+"""The asyncio connection to Redis (``Pipe``): reconnects, lost packets, TLS and authentication."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def run(main: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(main())  # type: ignore[arg-type]
 
 
-def test_a_connection_that_was_cut_is_opened_anew(
+def test_a_broken_connection_is_reopened(
     wire: Proxy, remote: fencedlock.Client, client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -102,7 +102,7 @@ def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The event loop goes on after what a signal handler raises in one of its callbacks."""
+    """The event loop keeps running after a signal handler raises inside one of its callbacks."""
     undisturbed, interrupts = getattr(Pipe, method), list[Interrupt]()
 
     def disturbed(pipe: Pipe, *arguments: object) -> None:
@@ -156,7 +156,7 @@ def test_a_waiter_whose_connections_are_cut_still_gets_the_lock(
     run(main)
 
 
-def test_a_try_that_is_cut_is_sent_again_and_its_first_copy_comes_too_late(
+def test_a_delayed_duplicate_of_a_nonblocking_acquire_is_ignored(
     wire: Proxy, connect: Connect, client: fencedlock.Client, name: str
 ) -> None:
     remote = connect(wire.url, ttl=10)
@@ -174,10 +174,10 @@ def test_a_try_that_is_cut_is_sent_again_and_its_first_copy_comes_too_late(
     run(main)
 
 
-def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
+def test_a_waiter_recovers_a_lost_notification_after_reconnecting(
     wire: Proxy, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """The next keepalive that is due anyway would come minutes later."""
+    """The next regular keepalive would only be sent minutes later."""
     monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 600)
     remote, other = connect(wire.url, ttl=600), connect(wire.url, ttl=600)
 
@@ -205,7 +205,7 @@ def test_a_notification_that_was_lost_is_made_up_for_after_the_reconnection(
     run(main)
 
 
-def test_a_subscriber_that_has_become_silent_is_opened_anew(
+def test_an_unresponsive_subscriber_is_reopened(
     wire: Proxy,
     remote: fencedlock.Client,
     client: fencedlock.Client,
@@ -230,10 +230,10 @@ def test_a_subscriber_that_has_become_silent_is_opened_anew(
     run(main)
 
 
-def test_a_waiter_whose_loop_hears_nothing_asks_more_often(
+def test_a_waiter_polls_more_often_until_its_event_loop_subscribes(
     client: fencedlock.Client, name: str
 ) -> None:
-    """Whatever the threads of its client hear."""
+    """The subscriber of the client's threads does not count for an event loop."""
     backend: Any = client._state.backend
 
     def recheck_seconds(client_id: str) -> float:
@@ -254,7 +254,7 @@ def test_a_waiter_whose_loop_hears_nothing_asks_more_often(
     run(main)
 
 
-def test_the_end_of_a_loop_waits_for_the_response_to_a_release(
+def test_event_loop_shutdown_waits_for_the_response_to_a_release(
     wire: Proxy,
     client: fencedlock.Client,
     remote: fencedlock.Client,
@@ -310,7 +310,7 @@ async def _visit(lock: Any) -> None:
 
 @pytest.mark.parametrize("fate", [LOSE, LOSE_REPLY])
 @pytest.mark.parametrize("number", range(6))
-def test_a_lost_packet_does_no_harm(
+def test_acquire_and_release_survive_a_lost_request_or_response(
     fate: str,
     number: int,
     wire: Proxy,
@@ -319,7 +319,7 @@ def test_a_lost_packet_does_no_harm(
     server: RedisServer,
     name: str,
 ) -> None:
-    """The life of a hold, in which each operation in turn is lost, or its reply is."""
+    """Each case loses a different request, or its response, between acquire and release."""
     calls = iter(range(1_000_000))
 
     def rule(request: bytes) -> str | None:
@@ -348,7 +348,7 @@ def test_a_lost_packet_does_no_harm(
     run(main)
 
 
-def test_a_connection_that_has_become_silent_is_given_up(
+def test_an_unresponsive_connection_is_replaced(
     wire: Proxy, remote: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -383,7 +383,7 @@ def test_a_late_acquire_is_not_executed(
     run(main)
 
 
-def test_replies_may_come_in_pieces(wire: Proxy, connect: Connect, name: str) -> None:
+def test_fragmented_responses_are_reassembled(wire: Proxy, connect: Connect, name: str) -> None:
     remote = connect(wire.url, ttl=90)
 
     async def main() -> None:
@@ -400,7 +400,9 @@ def test_replies_may_come_in_pieces(wire: Proxy, connect: Connect, name: str) ->
     run(main)
 
 
-def test_garbage_is_one_clear_error(wire: Proxy, remote: fencedlock.Client, name: str) -> None:
+def test_an_invalid_response_raises_backend_error(
+    wire: Proxy, remote: fencedlock.Client, name: str
+) -> None:
     async def main() -> None:
         lock = RLock(name, client=remote)
         await _visit(lock)
@@ -414,8 +416,10 @@ def test_garbage_is_one_clear_error(wire: Proxy, remote: fencedlock.Client, name
 
 
 @pytest.mark.slow
-def test_many_requests_at_once_find_room(connect: Connect, own_server: Callable[..., Any]) -> None:
-    """While the server stands still, more is sent than the socket takes."""
+def test_concurrent_acquires_succeed_when_the_socket_buffer_is_full(
+    connect: Connect, own_server: Callable[..., Any]
+) -> None:
+    """While the server is frozen, the tasks send more than the socket buffer holds."""
     server = own_server()
     client = connect(server.url, ttl=300, socket_timeout=60)
 
@@ -434,7 +438,7 @@ def test_many_requests_at_once_find_room(connect: Connect, own_server: Callable[
     run(main)
 
 
-def test_scripts_are_loaded_again(
+def test_scripts_are_reloaded_after_script_flush(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     async def main() -> None:
@@ -459,7 +463,9 @@ async def _is_free(lock: RLock) -> bool:
     return not (await lock.info()).locked
 
 
-def test_a_server_that_is_away_comes_back(connect: Connect, own_server: Callable[..., Any]) -> None:
+def test_acquire_succeeds_after_the_server_restarts(
+    connect: Connect, own_server: Callable[..., Any]
+) -> None:
     server = own_server()
     client = connect(server.url, ttl=2, outage_timeout=30)
 
@@ -477,7 +483,9 @@ def test_a_server_that_is_away_comes_back(connect: Connect, own_server: Callable
     run(main)
 
 
-def test_a_refused_user_is_one_clear_error(server: RedisServer, connect: Connect) -> None:
+def test_wrong_credentials_raise_backend_misconfigured_error(
+    server: RedisServer, connect: Connect
+) -> None:
     client = connect(f"redis://nobody:secret@127.0.0.1:{server.port}/0")
 
     async def main() -> None:
@@ -491,7 +499,9 @@ def test_a_refused_user_is_one_clear_error(server: RedisServer, connect: Connect
 
 
 @pytest.mark.parametrize("way", ["unix socket", "user and database", "ready client"])
-def test_ways_to_connect(way: str, server: RedisServer, connect: Connect, name: str) -> None:
+def test_locks_work_with_a_unix_socket_acl_user_or_client_object(
+    way: str, server: RedisServer, connect: Connect, name: str
+) -> None:
     if way == "unix socket":
         client = connect(f"unix://{server.socket}?db=3")
     elif way == "user and database":
@@ -512,7 +522,9 @@ def test_ways_to_connect(way: str, server: RedisServer, connect: Connect, name: 
     run(main)
 
 
-def test_tls(tls: tuple[RedisServer, int, Path], connect: Callable[..., Any]) -> None:
+def test_asyncio_locks_work_over_tls(
+    tls: tuple[RedisServer, int, Path], connect: Callable[..., Any]
+) -> None:
     _, port, authority = tls
     client = connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}", ttl=10)
 
@@ -529,10 +541,10 @@ def test_tls(tls: tuple[RedisServer, int, Path], connect: Callable[..., Any]) ->
     run(main)
 
 
-def test_the_first_request_of_a_client_is_not_late(
+def test_the_first_request_of_a_client_is_not_rejected_as_late(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    """Otherwise it would be asked again, and a task that asks after it would overtake it."""
+    """Otherwise the request would be retried, and a later task would overtake it."""
     with client.FairLock(name):
         pass  # the scripts are loaded
     with server.client() as raw:
@@ -547,6 +559,6 @@ def test_the_first_request_of_a_client_is_not_late(
 
 
 def _calls(raw: Any) -> int:
-    """Return how many calls of scripts the server has had."""
+    """Return the number of script calls that the server has received."""
     stats = raw.info("commandstats")
     return sum(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"] for name in ("eval", "evalsha"))

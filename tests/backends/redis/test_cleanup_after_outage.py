@@ -1,4 +1,4 @@
-"""Cleanups that an outage leaves: expired ones are dropped, renewals come first."""
+"""Background cleanups after an outage: expiry, retries, and the priority of renewals."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _never() -> float:
     return float("inf")
 
 
-def test_what_has_expired_is_not_sent(client: fencedlock.Client) -> None:
+def test_an_expired_cleanup_is_not_sent(client: fencedlock.Client) -> None:
     sent: list[float] = []
     done = threading.Event()
     heartbeat = client._state.scheduler
@@ -49,10 +49,12 @@ def test_a_cleanup_is_retried_after_an_unexpected_error(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server_is", ["slow", "away"])
-def test_renewals_come_first(server_is: str, client: fencedlock.Client, name: str) -> None:
-    """Renewals are sent in time while cleanups that take many seconds in total are waiting.
+def test_renewals_take_priority_over_cleanups(
+    server_is: str, client: fencedlock.Client, name: str
+) -> None:
+    """Renewals are sent in time while cleanups that take many seconds in total are pending.
 
-    Each cleanup takes as long as a slow answer, or as long as it may wait for a response.
+    Each cleanup takes as long as a slow response, or uses up its whole timeout.
     """
     undone = 0
 
@@ -79,7 +81,7 @@ def test_renewals_come_first(server_is: str, client: fencedlock.Client, name: st
     client._state.scheduler.cleanups._by_server.clear()
 
 
-def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
+def test_a_lock_stays_held_while_failed_acquires_are_cleaned_up(
     server: RedisServer, connect: Connect, proxy: NewProxy, name: str
 ) -> None:
     wire = proxy(server)
@@ -111,7 +113,7 @@ def test_a_lock_is_kept_while_what_many_tries_left_is_undone(
 
 
 def _try_often(client: fencedlock.Client, name: str, wire: Proxy) -> None:
-    """Try until a request was sent. A try that can't connect in time leaves nothing to undo."""
+    """Call ``acquire(False)`` until requests are sent. A failure to connect needs no cleanup."""
     lock = client.FairLock(name, ttl=600)
 
     def has_sent_a_try() -> bool:
@@ -123,14 +125,14 @@ def _try_often(client: fencedlock.Client, name: str, wire: Proxy) -> None:
         eventually(has_sent_a_try)
 
 
-def test_a_cleanup_frees_no_newer_hold(
+def test_a_retried_release_does_not_release_a_newer_hold(
     server: RedisServer, client: fencedlock.Client, connect: Connect, proxy: NewProxy, name: str
 ) -> None:
     wire = proxy(server)
     lock = connect(wire.url, ttl=30, socket_timeout=0.5).FairLock(name)
     lock.acquire()
     wire.rule = lambda request: LOSE if wire.is_operation(request) else None
-    lock.release()  # the background tries this again
+    lock.release()  # retried in the background
     assert client.force_release(name) is not None
     with client.FairLock(name) as token:
         before = len(wire.requests)

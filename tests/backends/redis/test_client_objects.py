@@ -1,4 +1,4 @@
-"""Ready client objects of redis-py and valkey-py, in every configuration that users have."""
+"""``connect()`` with redis-py and valkey-py client objects, URL options and namespaces."""
 
 from __future__ import annotations
 
@@ -49,7 +49,9 @@ CLIENTS: dict[str, Callable[[RedisServer], Any]] = {
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
-def test_locks_work_through_it(kind: str, server: RedisServer, connect: Connect, name: str) -> None:
+def test_locks_work_with_each_client_configuration(
+    kind: str, server: RedisServer, connect: Connect, name: str
+) -> None:
     ready = CLIENTS[kind](server)
     client = connect(ready, ttl=5)
     lock = client.FairLock(f"{name}/ü")
@@ -65,7 +67,7 @@ def test_locks_work_through_it(kind: str, server: RedisServer, connect: Connect,
     assert [info.name for info in client.locks(name)] == []
     assert ready.ping()  # the user's client still works
     ready.close()
-    ready.connection_pool.disconnect()  # close() leaves a pool alone that was passed in
+    ready.connection_pool.disconnect()  # close() does not disconnect a pool that was passed in
 
 
 def test_an_asyncio_client_is_refused() -> None:
@@ -74,12 +76,12 @@ def test_an_asyncio_client_is_refused() -> None:
 
 
 @pytest.mark.parametrize("target", [42, object(), b"redis://localhost"])
-def test_what_is_no_client_is_refused(target: object) -> None:
+def test_connect_rejects_a_target_that_is_not_a_url_or_client(target: object) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="pass a URL or a synchronous client"):
         fencedlock.connect(target)
 
 
-def test_a_url_has_its_database_and_its_options(
+def test_the_database_and_options_of_a_url_are_used(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
     client = connect(f"redis://127.0.0.1:{server.port}/3?client_name=billing&socket_timeout=1")
@@ -90,13 +92,15 @@ def test_a_url_has_its_database_and_its_options(
     assert unix.inspect(name).locked is False
 
 
-def test_a_namespace_keeps_locks_apart(server: RedisServer, connect: Connect, name: str) -> None:
+def test_locks_in_different_namespaces_are_independent(
+    server: RedisServer, connect: Connect, name: str
+) -> None:
     one, two = connect(server.url), connect(server.url, namespace="other")
     with one.RLock(name), two.RLock(name):
         assert [info.name for info in two.locks(name)] == [name]
 
 
-def test_a_handle_of_a_ready_client_can_not_be_pickled(
+def test_a_lock_that_uses_a_client_object_cannot_be_pickled(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
     with (

@@ -1,4 +1,4 @@
-"""A Redis server's clock is set. Leases are counted by this clock, and tokens follow it."""
+"""Leases and fencing tokens when the clock of a Redis server, which both depend on, jumps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.redis.quorum import lock as quorum_lock
-from tests.backends.redis.test_quorum import has_all, url_of
+from tests.backends.redis.redis_helpers import has_all, url_of
 from tests.support.any_server import make_server
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.servers import RedisServer
@@ -53,7 +53,7 @@ def clocked(short_folder: Path, tmp_path: Path) -> Iterator[_Clocked]:
 @pytest.mark.slow
 @pytest.mark.parametrize("lease", ["as granted", "renewed for longer", "nested"])
 @pytest.mark.parametrize("first", ["step", "crash", "step and renewal"])
-def test_a_holder_that_dies_blocks_others_for_its_lease_though_the_clock_was_set_back(
+def test_a_dead_holders_lease_expires_after_the_clock_is_set_back(
     first: str, lease: str, clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(clocked.server.url, ttl=TTL_SECONDS)
@@ -73,20 +73,20 @@ def test_a_holder_that_dies_blocks_others_for_its_lease_though_the_clock_was_set
     else:
         clocked.step(-STEP_SECONDS)
         if first == "step and renewal":
-            # A renewal sets what is left of the lease. It does not only lengthen it.
+            # A renewal sets the remaining time of the lease, so it can also shorten the lease.
             eventually(lambda: client.inspect("x").remaining <= ttl, 10)
             assert not waiter.answered(), "the holder lives"
         holder.kill()
     begun = time.monotonic()
     assert waiter.answer(30) is True
-    # The lease that was left when the waiter looked, and the time until the waiter's next
-    # keepalive.
+    # The bound is the remaining lease when the waiter last polled, plus the time until the waiter's
+    # next keepalive.
     assert time.monotonic() - begun < 2 * ttl + 2
     waiter.ask("release", "x")
 
 
 @pytest.mark.slow
-def test_a_holder_keeps_the_lock_while_others_shorten_what_is_left_too_long(
+def test_a_holder_keeps_a_contended_lock_after_the_clock_is_set_back(
     clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(clocked.server.url, ttl=TTL_SECONDS)
@@ -104,7 +104,7 @@ def test_a_holder_keeps_the_lock_while_others_shorten_what_is_left_too_long(
             assert deadline <= client.inspect("x").remaining + time.monotonic() + 0.1
 
 
-def test_tokens_rise_through_steps_of_the_clock_by_hand_overs_too(
+def test_tokens_of_hand_offs_increase_across_clock_steps(
     clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(clocked.server.url, ttl=10)
@@ -134,7 +134,7 @@ def test_tokens_rise_through_steps_of_the_clock_by_hand_overs_too(
 
 
 @pytest.mark.parametrize("use", ["lock", "renewed", "attached", "permit", "quorum", "lifted"])
-def test_a_token_from_a_clock_that_was_far_ahead_is_kept_until_the_clock_has_passed_it(
+def test_a_future_token_is_stored_until_the_clock_passes_it(
     use: str, clocked: _Clocked, own_server: NewRedis, connect: Connect
 ) -> None:
     servers = [clocked.server]
@@ -173,7 +173,7 @@ def test_a_token_from_a_clock_that_was_far_ahead_is_kept_until_the_clock_has_pas
 
 
 @pytest.mark.parametrize("kind", ["RLock", "Semaphore"])
-def test_a_new_name_keeps_a_token_that_its_client_has_put_ahead_of_the_clock(
+def test_a_new_key_keeps_a_future_token_from_the_clients_floor(
     kind: str, clocked: _Clocked, connect: Connect
 ) -> None:
     client = connect(clocked.server.url)
@@ -189,7 +189,7 @@ def test_a_new_name_keeps_a_token_that_its_client_has_put_ahead_of_the_clock(
 
 
 @pytest.mark.parametrize("late", range(2))
-def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
+def test_a_quorum_lock_stays_exclusive_when_one_clock_jumps_forward(
     late: int,
     clocked: _Clocked,
     own_server: NewRedis,
@@ -197,7 +197,7 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     contender: NewContender,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The holder lacks another server. So a competitor can get most of them: this one and that."""
+    """A second server has lost the hold too, so a competitor can get a majority of the servers."""
     monkeypatch.setattr(
         quorum_lock, "STRAGGLER_SECONDS", 5
     )  # a slower server counts as a failed one
@@ -218,7 +218,7 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     assert not competitor.acquire(timeout=0.2)
     assert not waiter.answered(), "two hold the lock"
     token = lock.token
-    with pytest.raises(fencedlock.LockLostError):  # two servers do not know it any more
+    with pytest.raises(fencedlock.LockLostError):  # two servers no longer have the hold
         lock.release()
     assert waiter.answer() is True
     assert waiter.ask("token", "x") > token
@@ -231,7 +231,7 @@ def test_a_lease_of_a_quorum_does_not_end_when_one_clock_is_set_forward(
     ("seconds", "direction"),
     [(-10, "behind"), (10, "ahead of"), (-3, "behind"), (0.4, None), (0, None)],
 )
-def test_a_clock_that_is_more_than_a_second_off_is_told(
+def test_check_settings_warns_of_clock_skew_above_one_second(
     seconds: float, direction: str | None, clocked: _Clocked, connect: Connect
 ) -> None:
     clocked.clock.step(seconds)

@@ -1,4 +1,4 @@
-"""Locks on a Redis Cluster, while slots move and masters die."""
+"""Locks on a Redis Cluster, including slot migration and failover."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
@@ -26,6 +26,13 @@ from fencedlock._cli.doctor import examine
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._runtime.client_state import REQUEST_FRACTION_OF_LEASE
 from fencedlock.errors import BackendUnavailableError
+from tests.backends.redis.redis_helpers import (
+    KEY,
+    SLOT,
+    master_of_slot,
+    master_port_at,
+    moving_away,
+)
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.hand_offs import notified_hand_off
 from tests.support.servers import (
@@ -39,32 +46,11 @@ from tests.support.servers import (
 )
 from tests.support.waiting import eventually, queue_up
 
-KEY = "fencedlock:{x}"
-SLOT = key_slot(KEY.encode())
-
 
 @pytest.fixture
 def cluster(own_server: Callable[..., Any]) -> ClusterServer:
     made: ClusterServer = own_server("cluster")
     return made
-
-
-def master_of_slot(cluster: ClusterServer) -> RedisServer:
-    with cluster.client() as raw:
-        port = raw.get_node_from_key(KEY).port
-    return next(node for node in cluster.nodes if node.port == port)
-
-
-def moving_away(cluster: ClusterServer) -> AbstractContextManager[list[bytes]]:
-    """Move the slot to another master, as :func:`moving_slot` does."""
-    source = master_of_slot(cluster)
-    return moving_slot(SLOT, source, next(node for node in cluster.nodes if node is not source))
-
-
-def master_port_at(raw: Any) -> int:
-    """Return the port of the master of the slot, as one node knows it."""
-    slots = raw.execute_command("CLUSTER", "SLOTS")
-    return next(int(entry[2][1]) for entry in slots if entry[0] <= SLOT <= entry[1])
 
 
 def listens(client: fencedlock.Client, nodes: list[RedisServer]) -> bool:
@@ -77,7 +63,7 @@ def listens(client: fencedlock.Client, nodes: list[RedisServer]) -> bool:
     return False
 
 
-def test_the_doctor_tells_of_masters_that_nothing_can_replace(
+def test_the_doctor_warns_of_masters_without_replicas(
     cluster: ClusterServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["doctor", "--url", cluster.url]) == 1
@@ -87,7 +73,7 @@ def test_the_doctor_tells_of_masters_that_nothing_can_replace(
 
 
 @pytest.mark.smoke
-def test_every_master_has_locks(cluster: ClusterServer, connect: Connect) -> None:
+def test_locks_are_distributed_over_all_masters(cluster: ClusterServer, connect: Connect) -> None:
     client = connect(cluster.url, ttl=10)
     locks = [client.RLock(f"job/{number}") for number in range(30)]
     for lock in locks:
@@ -103,10 +89,10 @@ def test_every_master_has_locks(cluster: ClusterServer, connect: Connect) -> Non
 
 
 @pytest.mark.slow
-def test_a_slot_moves_while_its_lock_is_held_and_waited_for(
+def test_a_holder_and_a_waiter_survive_a_slot_migration(
     cluster: ClusterServer, connect: Connect, contender: NewContender
 ) -> None:
-    """The key has moved already, and the slot has not, for more than two leases."""
+    """The key has migrated, but the slot's migration stays unfinished for more than two leases."""
     ttl = 3
     client = connect(cluster.url, ttl=ttl)
     waiter = contender("thread", connect(cluster.url, ttl=ttl))
@@ -129,10 +115,10 @@ def test_a_slot_moves_while_its_lock_is_held_and_waited_for(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "task"])
-def test_a_waiter_is_found_after_its_slot_has_moved(
+def test_a_waiter_is_notified_after_a_slot_migration(
     kind: str, cluster: ClusterServer, connect: Connect, contender: NewContender
 ) -> None:
-    """It listens at the node before, and would send a keepalive to the new one much later."""
+    """The waiter is subscribed at the old node, and its next keepalive is due much later."""
     client = connect(cluster.url, ttl=30)
     waiter = contender(kind, connect(cluster.url, ttl=30))
     with notified_hand_off(client, "x", waiter), moving_away(cluster):
@@ -140,7 +126,7 @@ def test_a_waiter_is_found_after_its_slot_has_moved(
 
 
 @pytest.mark.slow
-def test_a_silent_master_costs_no_lock_at_the_others(
+def test_a_frozen_master_does_not_lose_locks_on_other_masters(
     own_server: Callable[..., Any], connect: Connect
 ) -> None:
     ttl, cluster = 3, own_server("cluster", cluster_require_full_coverage="no")
@@ -149,7 +135,7 @@ def test_a_silent_master_costs_no_lock_at_the_others(
     for lock in locks:
         lock.acquire()
     backend: Any = client._state.backend
-    silent = backend._topology._map[0].master  # it is asked first who has which slots
+    silent = backend._topology._map[0].master  # the first node to be asked for the slot map
     others = [lock for lock in locks if backend._topology.endpoint_of(lock_slot(lock)) != silent]
     frozen = next(node for node in cluster.nodes if node.port == silent[1])
     frozen.freeze()
@@ -166,7 +152,7 @@ def test_a_silent_master_costs_no_lock_at_the_others(
 
 
 @pytest.mark.slow
-def test_leases_that_end_on_a_silent_master_do_not_shorten_the_timeouts_of_the_others(
+def test_a_frozen_master_does_not_shorten_other_renewal_timeouts(
     own_server: Callable[..., Any], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = own_server("cluster", cluster_require_full_coverage="no")
@@ -190,7 +176,7 @@ def test_leases_that_end_on_a_silent_master_do_not_shorten_the_timeouts_of_the_o
     with other:
         for number, lock in enumerate(doomed):
             lock.acquire()
-            lock.renew(4 + number / 10)  # so that one of them is always about to end
+            lock.renew(4 + number / 10)  # so that some lease is always about to expire
         frozen.freeze()
         try:
             assert all(lock.lost.wait(60) for lock in doomed)
@@ -203,7 +189,7 @@ def test_leases_that_end_on_a_silent_master_do_not_shorten_the_timeouts_of_the_o
 
 
 @pytest.mark.parametrize("request_name", ["renew", "keep_alive"])
-def test_a_request_that_is_under_way_is_not_sent_again_in_every_round(
+def test_the_heartbeat_does_not_keep_resending_an_in_flight_request(
     request_name: str,
     cluster: ClusterServer,
     connect: Connect,
@@ -250,10 +236,10 @@ def lock_slot(lock: fencedlock.RLock) -> int:
     return slot
 
 
-def test_the_node_that_has_failed_is_asked_last_who_has_which_slots(
+def test_a_failed_node_is_asked_last_for_the_slot_map(
     cluster: ClusterServer, connect: Connect
 ) -> None:
-    """A master that is cut off from the others does not know who has taken its place."""
+    """A partitioned master does not know which node has replaced it."""
     client = connect(cluster.url)
     with client.RLock("x"):
         pass
@@ -274,7 +260,9 @@ def test_the_node_that_has_failed_is_asked_last_who_has_which_slots(
 
 
 @pytest.mark.slow
-def test_nodes_that_do_not_say_where_they_are(cluster: ClusterServer, connect: Connect) -> None:
+def test_a_redirection_to_an_unknown_endpoint_is_followed(
+    cluster: ClusterServer, connect: Connect
+) -> None:
     for node in cluster.nodes:
         with node.node_client() as raw:
             try:
@@ -286,14 +274,12 @@ def test_nodes_that_do_not_say_where_they_are(cluster: ClusterServer, connect: C
     lock.acquire()
     with moving_away(cluster) as keys:
         assert KEY.encode() in keys
-        lock.renew(3600)  # It follows a redirection that names no host.
+        lock.renew(3600)  # The renewal follows a redirection that has no host.
     assert client.inspect("x").remaining > 600
     lock.release()
 
 
-def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
-    cluster: ClusterServer, connect: Connect
-) -> None:
+def test_address_remap_of_a_client_object_is_used(cluster: ClusterServer, connect: Connect) -> None:
     reached_at = {}
     for node in cluster.nodes:
         with node.node_client() as raw:
@@ -330,7 +316,7 @@ def test_a_ready_client_that_reaches_the_nodes_by_other_addresses(
 
 
 @pytest.mark.slow
-def test_a_master_dies_and_its_replica_takes_over(
+def test_a_holder_and_a_waiter_survive_a_failover(
     cluster: ClusterServer, own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:
     master = master_of_slot(cluster)
@@ -380,7 +366,9 @@ def test_event_loops_leave_no_subscribers_behind(cluster: ClusterServer, connect
 
 
 @pytest.mark.parametrize("kind", [redis.cluster.RedisCluster, valkey.cluster.ValkeyCluster])
-def test_a_ready_client_of_the_cluster(kind: Any, cluster: ClusterServer, connect: Connect) -> None:
+def test_connect_accepts_only_a_synchronous_cluster_client(
+    kind: Any, cluster: ClusterServer, connect: Connect
+) -> None:
     ready = kind(host="127.0.0.1", port=cluster.port)
     client = connect(ready)
     for number in range(5):
@@ -392,7 +380,7 @@ def test_a_ready_client_of_the_cluster(kind: Any, cluster: ClusterServer, connec
     ready.close()
 
 
-def test_a_cluster_that_is_away(connect: Connect) -> None:
+def test_an_unreachable_cluster_raises_backend_unavailable_error(connect: Connect) -> None:
     client = connect("redis+cluster://127.0.0.1:1,127.0.0.1:2", outage_timeout=0.3)
     with pytest.raises(fencedlock.BackendUnavailableError, match="the lock server at"):
         client.RLock("x").acquire()
@@ -438,7 +426,7 @@ def test_locks_work_in_a_slot_that_stays_half_moved(
 
 
 @pytest.mark.slow
-def test_a_frozen_master_holds_up_nothing_at_the_others(
+def test_a_frozen_master_does_not_block_calls_to_other_masters(
     cluster: ClusterServer, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     for node in cluster.nodes:
@@ -481,7 +469,7 @@ def test_a_frozen_master_holds_up_nothing_at_the_others(
     asyncio.run(main())
 
 
-def test_a_ready_client_prepares_our_connections_too(
+def test_redis_connect_func_of_a_client_object_is_called(
     cluster: ClusterServer, connect: Connect
 ) -> None:
     prepared: list[object] = []
@@ -494,12 +482,12 @@ def test_a_ready_client_prepares_our_connections_too(
 def test_another_node_is_asked_if_the_first_has_forgotten_a_slot(
     own_server: Callable[..., Any], connect: Connect
 ) -> None:
-    """A migration that has failed can leave a node so."""
+    """A failed migration can leave a node in this state."""
     cluster = own_server("cluster/redislite")
     source = master_of_slot(cluster)
     assert source is not cluster
     with cluster.node_client() as raw:
-        together = raw.pipeline()  # so that no other node tells it in between
+        together = raw.pipeline()  # so that no other node corrects this node in between
         together.execute_command("CLUSTER", "DELSLOTS", SLOT)
         together.execute_command("CLUSTER", "SETSLOT", SLOT, "IMPORTING", id_in_cluster(source))
         together.execute()

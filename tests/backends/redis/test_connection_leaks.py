@@ -1,4 +1,4 @@
-"""No exception costs a client one of its connections for good."""
+"""Exceptions do not leak the connections of a client's pool."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ FAILURES: dict[str, Callable[[], BaseException]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("place", ["init", "before", "after", "login", "send"])
-def test_a_connection_class_that_raises_costs_no_connection(
+def test_an_exception_in_the_connection_class_leaks_no_connection(
     place: str,
     failure: str,
     server: RedisServer,
@@ -129,7 +129,7 @@ print("works", flush=True)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["cold", "warm"])
-def test_a_process_without_free_files_works_again_when_it_has_some(
+def test_a_client_recovers_after_running_out_of_file_descriptors(
     start: str, server: RedisServer, name: str
 ) -> None:
     command = [sys.executable, "-c", OUT_OF_FILES, server.url, name, start]
@@ -179,7 +179,7 @@ print("works", flush=True)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_exceptions_of_signal_handlers_cost_no_connection(
+def test_an_exception_from_a_signal_handler_leaks_no_connection(
     seed: int, server: RedisServer, name: str
 ) -> None:
     command = [sys.executable, "-W", "ignore", "-c", INTERRUPTED, server.url, name, str(seed)]

@@ -1,4 +1,4 @@
-"""Late keepalives, renewals, notifications and responses. Only Redis has such packets."""
+"""Delayed keepalives, renewals, notifications and responses, which are specific to Redis."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
 
 @pytest.fixture
 def remote(wire: Proxy, connect: Connect) -> fencedlock.Client:
-    """A client behind the proxy, whose requests time out soon.
+    """A client behind the proxy, with a short request timeout.
 
-    It has already opened everything that it opens only once.
+    Its connection and its subscriber are already open.
     """
     remote = connect(wire.url, ttl=3, socket_timeout=0.25)
     with remote.RLock("warm up"):
@@ -37,7 +37,7 @@ def remote(wire: Proxy, connect: Connect) -> fencedlock.Client:
     return remote
 
 
-def test_a_late_keepalive_of_a_claim_that_was_served_does_nothing(
+def test_a_keepalive_delayed_past_the_release_does_not_take_the_lock(
     server: RedisServer,
     client: fencedlock.Client,
     remote: fencedlock.Client,
@@ -59,7 +59,7 @@ def test_a_late_keepalive_of_a_claim_that_was_served_does_nothing(
     assert not client.inspect(name).waiters
 
 
-def test_a_stale_notification_lets_nobody_in(
+def test_a_stale_notification_does_not_grant_the_lock(
     client: fencedlock.Client,
     remote: fencedlock.Client,
     wire: Proxy,
@@ -74,7 +74,7 @@ def test_a_stale_notification_lets_nobody_in(
         wire.reply_rule = lambda reply: HOLD if b"message" in reply and b"/" in reply else None
         wire.rule = lambda request: LOSE
     wire.wait_for(lambda: bool(wire.held_replies))  # granted, but the waiter can't learn of it
-    eventually(lambda: not client.inspect(name).locked)  # the grant has lapsed
+    eventually(lambda: not client.inspect(name).locked)  # the grant has expired
     with client.FairLock(name) as token:
         wire.rule = lambda request: None
         wire.reply_rule = lambda reply: None
@@ -88,7 +88,7 @@ def test_a_stale_notification_lets_nobody_in(
     assert waiter.ask("token", name) > token
 
 
-def test_an_old_answer_does_not_lengthen_a_shorter_lease(
+def test_a_delayed_renewal_response_does_not_extend_a_shortened_lease(
     connect: Connect, client: fencedlock.Client, wire: Proxy, name: str
 ) -> None:
     remote = connect(wire.url, ttl=60)
@@ -111,7 +111,7 @@ def test_an_old_answer_does_not_lengthen_a_shorter_lease(
         wire.reply_rule = lambda reply: None
 
 
-def test_a_hold_is_renewed_while_settings_are_not_answered(
+def test_renewals_continue_while_config_get_has_no_response(
     connect: Connect, wire: Proxy, name: str
 ) -> None:
     wire.rule = lambda request: LOSE if b"CONFIG" in request else None
@@ -123,7 +123,7 @@ def test_a_hold_is_renewed_while_settings_are_not_answered(
             time.sleep(0.02)
 
 
-def test_an_answer_that_comes_in_two_pieces_is_read_as_one(
+def test_a_fragmented_response_is_read_without_a_retry(
     connect: Connect, wire: Proxy, contender: NewContender, name: str
 ) -> None:
     owner = contender("thread", connect(wire.url, ttl=30))
@@ -143,7 +143,7 @@ def test_an_answer_that_comes_in_two_pieces_is_read_as_one(
     )
 
 
-def test_after_an_answer_to_another_request_no_connection_is_trusted(
+def test_a_mismatched_response_discards_all_idle_connections(
     client: fencedlock.Client, name: str
 ) -> None:
     backend: Any = client._state.backend
@@ -159,10 +159,10 @@ def test_after_an_answer_to_another_request_no_connection_is_trusted(
 
 
 @pytest.mark.parametrize("successor", ["", "kept", "detached:0"])
-def test_after_the_end_of_a_lost_hold_no_late_packet_gets_the_lock_again(
+def test_a_delayed_acquire_is_rejected_after_a_lost_hold_is_released(
     client: fencedlock.Client, successor: str, name: str
 ) -> None:
-    """It once found its claim as the owner still, and closed the lock for one more lease."""
+    """Regression: a late acquire found its claim still the owner, and locked for another lease."""
     backend: Any = client._state.backend
     bound = backend.bind_lock(name)
     claim = Claim("c/1/1", bound, this_thread.owner, 0.1, True, True)

@@ -1,4 +1,4 @@
-"""Detached holds on Redis: what the server keeps, and whom it tells."""
+"""``detach()`` and ``attach()`` on Redis: the stored keys and the notification of waiters."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def key_of(name: str) -> str:
     return f"fencedlock:{{{name}}}"
 
 
-def test_the_server_does_not_know_the_secret(
+def test_the_server_does_not_store_the_secret(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -37,7 +37,7 @@ def test_the_server_does_not_know_the_secret(
     mine.release()
 
 
-def test_a_hold_whose_token_is_another_s_is_not_detached(
+def test_detach_raises_lock_lost_error_if_the_token_differs(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -50,7 +50,7 @@ def test_a_hold_whose_token_is_another_s_is_not_detached(
         assert client.inspect(name).remaining < 600 - 1
 
 
-def test_a_server_without_memory_detaches_and_attaches(
+def test_detach_and_attach_work_at_maxmemory(
     own_server: Callable[..., Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = own_server()
@@ -66,7 +66,7 @@ def test_a_server_without_memory_detaches_and_attaches(
     assert not other.inspect(name).locked
 
 
-def test_the_first_waiter_learns_that_the_lock_opens_sooner(
+def test_detach_with_a_shorter_ttl_notifies_the_first_waiter(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock, key = client.RLock(name, ttl=60), key_of(name)
@@ -84,7 +84,7 @@ def test_the_first_waiter_learns_that_the_lock_opens_sooner(
 
         lock.acquire()
         wait()
-        secret = lock.detach()  # as long as before
+        secret = lock.detach()  # the TTL is unchanged
         assert not heard()
         lock.attach(secret)
         lock.detach(ttl=30)

@@ -1,6 +1,6 @@
-"""Forged messages on the subscriber.
+"""Forged pub/sub notifications do not grant a lock.
 
-Their author may publish messages and listen to them, but has no right to any key.
+The forger may publish and subscribe, but has no access to any key.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class _Forger:
 
     def listen(self) -> list[str]:
         while (message := self._ears.get_message()) is not None:
-            if message["data"]:  # The test of the right to publish sends an empty message.
+            if message["data"]:  # The check of the PUBLISH permission sends an empty message.
                 self.heard.append(message["data"])
         return self.heard
 
@@ -86,7 +86,7 @@ TOKENS = [
 
 
 @pytest.mark.parametrize("cls", ["FairLock", "RLock"])
-def test_whoever_guesses_lets_nobody_in_and_raises_no_token(
+def test_guessed_notifications_do_not_grant_the_lock_or_raise_tokens(
     cls: str, forger: tuple[RedisServer, _Forger], connect: Connect, contender: NewContender
 ) -> None:
     server, evil = forger
@@ -146,7 +146,7 @@ def test_whoever_guesses_lets_nobody_in_and_raises_no_token(
         assert token < later < FencingToken("job", int(before) + 60 * 10**6)
 
 
-def test_who_hears_what_is_published_learns_no_claim_that_waits(
+def test_notifications_do_not_reveal_the_id_of_a_waiting_claim(
     forger: tuple[RedisServer, _Forger], connect: Connect, contender: NewContender
 ) -> None:
     """After a hand-off to a waiter with a short TTL, a message makes the next waiter ask again.
@@ -175,12 +175,12 @@ def test_who_hears_what_is_published_learns_no_claim_that_waits(
     patient.ask("release", "job")
 
 
-def test_a_claim_that_was_named_by_a_notification_is_not_used_to_wait_again(
+def test_a_claim_id_is_not_reused_after_a_notification_reveals_it(
     forger: tuple[RedisServer, _Forger], connect: Connect, proxy: NewProxy, contender: NewContender
 ) -> None:
-    """The notification of a waiter comes too late, so the waiter asks again.
+    """A notification arrives too late, so the waiter requests the lock again.
 
-    Somebody who has read that message must not be able to let it in by another message.
+    An eavesdropper must not be able to use the claim ID in that notification to forge a grant.
     """
     server, evil = forger
     wire = proxy(server)
@@ -194,7 +194,7 @@ def test_a_claim_that_was_named_by_a_notification_is_not_used_to_wait_again(
         wire.rule = lambda request: LOSE
     wire.wait_for(lambda: bool(wire.held_replies))  # granted, but the waiter can't learn of it
     (message,) = eventually(evil.listen)
-    eventually(lambda: not holding.inspect("job").locked)  # the grant has lapsed
+    eventually(lambda: not holding.inspect("job").locked)  # the grant has expired
     lock = holding.FairLock("job")
     with lock as token:
         wire.rule = lambda request: None

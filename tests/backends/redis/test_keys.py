@@ -1,3 +1,5 @@
+"""``lock_key()`` and ``name_of()``: the mapping between lock names and Redis keys."""
+
 from __future__ import annotations
 
 import pytest
@@ -18,7 +20,7 @@ def test_two_names_never_share_a_key(one: str, two: str) -> None:
 
 
 @given(names)
-def test_a_key_tells_its_name_and_has_one_hash_tag(name: str) -> None:
+def test_a_key_maps_back_to_its_name_and_has_one_hash_tag(name: str) -> None:
     key = lock_key("ns", name)
     assert name_of("ns", key) == name
     assert name_of("ns", f"{key}:queue") == name
@@ -28,12 +30,12 @@ def test_a_key_tells_its_name_and_has_one_hash_tag(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", None, 3, b"x", "x" * 4097, "\ud800"])
-def test_what_can_not_be_a_name(name: object) -> None:
+def test_an_invalid_lock_name_is_rejected(name: object) -> None:
     with pytest.raises(ConfigurationError):
         lock_key("ns", name)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("namespace", ["", "a{b", "x\n", None])
-def test_what_can_not_be_a_namespace(namespace: object) -> None:
+def test_an_invalid_namespace_is_rejected(namespace: object) -> None:
     with pytest.raises(ConfigurationError):
         checked_namespace(namespace)  # type: ignore[arg-type]

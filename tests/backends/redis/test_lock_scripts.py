@@ -1,4 +1,4 @@
-"""The fast paths of the scripts keep the promises of the general ones."""
+"""The Lua scripts for acquire and release keep their guarantees on their fast paths."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def server(backend: RedisServer) -> RedisServer:
     return backend
 
 
-def test_a_hold_begins_without_what_the_one_before_it_left(
+def test_a_hand_off_clears_the_fields_of_the_previous_hold(
     server: RedisServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
-    """A hand-over writes the next grant over the last one, so nothing of that may be left."""
+    """A hand-off overwrites the previous grant, so no field of that grant may remain."""
     next_one = contender("thread", client)
     next_one.ask("make", name, "FairLock")
     lock = client.FairLock(name)
@@ -53,12 +53,12 @@ def test_a_hold_begins_without_what_the_one_before_it_left(
     next_one.ask("release", name)
 
 
-def test_a_try_that_passes_over_a_deaf_waiter_is_a_hold_like_others(
+def test_a_nonblocking_acquire_skips_an_unsubscribed_waiter(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    """The server sees that nobody listens to the waiter's subscriber.
+    """The server sees that the waiter's channel has no subscriber.
 
-    So the waiter is granted nothing, and no token is used up for it.
+    So the waiter is not granted the lock, and no token is used up for the waiter.
     """
     deaf = connect(server.url, ttl=30)
     lock = client.FairLock(name, ttl=30)
@@ -84,7 +84,7 @@ def test_a_try_that_passes_over_a_deaf_waiter_is_a_hold_like_others(
         pass
 
 
-def test_tokens_rise_above_what_this_client_has_seen_when_the_servers_clock_goes_back(
+def test_a_token_exceeds_the_highest_token_that_the_client_has_seen(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock = client.RLock(name)
@@ -96,7 +96,7 @@ def test_tokens_rise_above_what_this_client_has_seen_when_the_servers_clock_goes
         assert seen < int(token) < seen + MAX_TEST_US
 
 
-def test_the_lease_of_the_ordinary_grant_ends_here_before_it_ends_there(
+def test_a_lease_expires_on_the_client_before_it_does_on_the_server(
     client: fencedlock.Client, name: str
 ) -> None:
     with client.RLock(name):
@@ -107,7 +107,7 @@ def test_the_lease_of_the_ordinary_grant_ends_here_before_it_ends_there(
         assert 0 < lock.remaining() < there + 0.001
 
 
-def test_a_release_compares_the_token_too(
+def test_release_raises_lock_lost_error_if_the_token_differs(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock, key = client.RLock(name), f"fencedlock:{{{name}}}"
@@ -142,7 +142,7 @@ def hand_over(
     return make
 
 
-def test_tokens_rise_by_a_hand_over_when_the_servers_clock_goes_back(
+def test_a_hand_off_increases_the_token_after_the_clock_is_set_back(
     server: RedisServer,
     client: fencedlock.Client,
     connect: Connect,
@@ -161,7 +161,7 @@ def test_tokens_rise_by_a_hand_over_when_the_servers_clock_goes_back(
     assert hand_over(lock, connect(server.url)) >= handed_over + 16
 
 
-def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
+def test_a_hand_off_token_exceeds_the_tokens_that_the_waiter_has_seen(
     client: fencedlock.Client,
     connect: Connect,
     server: RedisServer,
@@ -177,7 +177,7 @@ def test_tokens_rise_by_a_hand_over_above_what_the_next_one_has_seen(
     assert seen < hand_over(lock, heir) < seen + MAX_TEST_US
 
 
-def test_a_name_is_remembered_for_the_clients_own_time(
+def test_token_memory_sets_the_ttl_of_the_key(
     server: RedisServer,
     client: fencedlock.Client,
     connect: Connect,
@@ -214,13 +214,13 @@ def test_a_name_is_remembered_for_the_clients_own_time(
         assert raw.memory_usage(key) < 250
 
 
-def test_a_hand_over_lets_the_token_be_remembered_for_another_week(
+def test_a_hand_off_extends_the_ttl_of_the_key_to_a_week(
     server: RedisServer,
     client: fencedlock.Client,
     hand_over: Callable[[fencedlock.RLock, fencedlock.Client], int],
     name: str,
 ) -> None:
-    """The TTL of the lock's hash is not set by each grant, but by the first one of a day."""
+    """Only the first grant of each day sets the TTL of the lock's hash."""
     lock, key = client.FairLock(name), f"fencedlock:{{{name}}}"
     with lock:
         pass
@@ -234,7 +234,7 @@ def test_a_hand_over_lets_the_token_be_remembered_for_another_week(
         assert raw.ttl(key) > 7 * 86_400
 
 
-def test_a_hand_over_whose_response_is_lost_is_a_release(
+def test_release_succeeds_if_the_response_to_its_hand_off_is_lost(
     server: RedisServer,
     connect: Connect,
     proxy: NewProxy,
@@ -287,7 +287,7 @@ def crowd(server: RedisServer, name: str) -> Iterator[_Crowd]:
 @pytest.mark.parametrize(
     ("head", "silent_seconds", "stays"), [("deaf", 1, True), ("lapsed", 11, False)]
 )
-def test_a_hand_over_passes_over_the_deaf_and_who_was_silent_for_its_ttl(
+def test_a_hand_off_skips_unsubscribed_and_expired_waiters(
     head: str,
     silent_seconds: int,
     stays: bool,
@@ -305,10 +305,10 @@ def test_a_hand_over_passes_over_the_deaf_and_who_was_silent_for_its_ttl(
     assert [waiter.owner for waiter in lock.info().waiters] == [f"{head}/1/1"] * stays
 
 
-def test_a_hand_over_lasts_for_a_waiter_ttl_when_the_servers_clock_went_back(
+def test_a_hand_off_lasts_one_waiter_ttl_after_the_clock_is_set_back(
     client: fencedlock.Client, crowd: _Crowd, name: str
 ) -> None:
-    """The waiter took its place when the clock was still ahead."""
+    """The waiter joined the queue while the clock was still ahead."""
     lock = client.FairLock(name)
     lock.acquire()
     crowd.join("early", crowd.now() + 3600, listens=True)

@@ -1,6 +1,6 @@
-"""Each fast path does the same as the general path, on generated states.
+"""The fast paths of the Lua scripts and of response parsing match the general paths.
 
-docs/architecture.rst lists the fast paths.
+The tests compare both on generated states. docs/architecture.rst lists the fast paths.
 
 ``FENCEDLOCK_EXAMPLES=10000 pytest tests/backends/redis/test_lua_fast_paths.py`` tries more states
 than the usual run.
@@ -57,7 +57,7 @@ many = settings(
 for_mutants = settings(
     many, max_examples=MUTANT_EXAMPLES, derandomize=True, phases=[Phase.generate]
 )
-"""Makes no small example of one that shows the difference, which takes longer than to find it."""
+"""Skips shrinking, which takes longer than finding the failing example."""
 
 Keys = tuple[str, ...]
 
@@ -73,9 +73,9 @@ end
 
 
 def at_that_time(text: str) -> str:
-    """Return the script for a server whose clock stands still.
+    """Return the script with a frozen clock.
 
-    What is left of a lease is rounded up to whole seconds.
+    The remaining time of a lease is rounded up to whole seconds.
     """
     assert "call('TIME')" in text
     seconds, micros = divmod(NOW_US, 1_000_000)
@@ -193,8 +193,8 @@ class Twins:
     ) -> list[tuple[Any, ...]]:
         """Return the outcome of each script.
 
-        It consists of the script's answer, the values of the keys, their TTLs, and the messages
-        that the script has sent.
+        An outcome consists of the script's response, the values of the keys, their TTLs, and the
+        messages that the script has published.
         """
         with self._raw.pipeline(transaction=True) as pipe:
             for script in scripts:
@@ -236,9 +236,9 @@ class Twins:
             pipe.pttl(key)
 
     def _messages(self) -> list[bytes]:
-        """Return the messages that came to the subscriber.
+        """Return the messages that the subscriber has received.
 
-        A last message, sent from here, shows that all earlier ones have come.
+        A final marker message shows that all earlier messages have arrived.
         """
         self._raw.publish("fencedlock:inbox:listens", "the end")
         messages: list[bytes] = []
@@ -251,10 +251,10 @@ class Twins:
 
 
 def _settled(left: list[Any]) -> list[Any]:
-    """Return the values of the keys without those that mean nothing any more.
+    """Return the values of the keys without obsolete fields.
 
-    These are the last renewal of a hold that has ended, and the note that somebody may wait if
-    nobody does, which the fast paths leave to the next one.
+    These are the last renewal of a hold that has ended, and the flag for waiters if the queue is
+    empty. The fast paths leave both for the next call to clean up.
     """
     lock, waiters, queue, withdrawn = dict(left[0]), *left[1:]
     if not queue and lock.get(b"more") == b"q":
@@ -315,7 +315,7 @@ def check_acquire(twins: Twins, scripts: tuple[str, str], how_many: settings = m
     @given(st.one_of(states(), states(held=False)), acquire_arguments(), st.booleans())
     def check(state: dict[str, Any], arguments: list[Any], again: bool) -> None:
         if again and state["queue"] and arguments[-1]:
-            arguments[-1] = next(iter(state["queue"]))  # it has a place already
+            arguments[-1] = next(iter(state["queue"]))  # the claim is already queued
             arguments[0] = arguments[-1].split()[0]
         assert_equal(twins.outcomes(scripts, state, arguments), arguments, 30_000)
 
@@ -334,11 +334,11 @@ def check_release(twins: Twins, scripts: tuple[str, str], how_many: settings = m
     check()
 
 
-def test_a_free_lock_is_granted_as_any_lock_is(twins: Twins) -> None:
+def test_the_fast_paths_of_acquire_match_the_general_path(twins: Twins) -> None:
     check_acquire(twins, (ACQUIRE, GENERAL_ACQUIRE))
 
 
-def test_a_release_ends_and_hands_over_as_the_functions_do(twins: Twins) -> None:
+def test_the_fast_paths_of_release_match_the_general_path(twins: Twins) -> None:
     check_release(twins, (RELEASE, GENERAL_RELEASE))
 
 
@@ -421,7 +421,7 @@ def seen(backend: RedisBackend) -> tuple[float, int, dict[str, int]]:
 @given(
     floor=st.integers(0, NOW_US + 10), token=st.integers(10**9, 2**52), asked_at=st.floats(1e3, 1e6)
 )
-def test_a_response_that_is_a_number_is_a_grant_in_few_words(
+def test_an_integer_response_is_equivalent_to_a_full_grant(
     backends: tuple[RedisBackend, RedisBackend],
     client: fencedlock.Client,
     name: str,
@@ -440,7 +440,7 @@ def test_a_response_that_is_a_number_is_a_grant_in_few_words(
         backend.floors.of_lifted.clear()
         with mock.patch.object(
             redis_server, "now_seconds", return_value=asked_at
-        ):  # it came at once
+        ):  # the response arrived immediately
             answer = backend.read_claim_response(claim, line.encode(), asked_at)
         answers.append((answer, seen(backend)))
     assert answers[0] == answers[1]
@@ -452,13 +452,13 @@ def test_a_response_that_is_a_number_is_a_grant_in_few_words(
     delays=st.lists(st.floats(0, 1e7), min_size=1, max_size=5),
     asked_at=st.floats(1e3, 1e6),
 )
-def test_a_response_that_took_long_does_not_put_the_server_s_time_ahead(
+def test_a_slow_response_does_not_skew_the_server_clock_estimate(
     backends: tuple[RedisBackend, RedisBackend],
     ahead_us: float,
     delays: list[float],
     asked_at: float,
 ) -> None:
-    """Whether it was granted late, or its process was stopped before it read the response."""
+    """Either the grant was late, or the process was suspended before it read the response."""
     backend = backends[0]
     bound: Any = backend.bind_lock("x")
     claim = Claim("c/1/1", bound, this_thread.owner, 30, fair=True, blocking=True)
@@ -510,7 +510,7 @@ def pieces_of_replies(draw: st.DrawFn) -> list[bytes]:
 
 @many
 @given(pieces=pieces_of_replies())
-def test_a_line_is_read_as_the_first_of_several(
+def test_reading_a_single_response_matches_ask_lines(
     client: fencedlock.Client, pieces: list[bytes]
 ) -> None:
     client.ping()
@@ -533,8 +533,8 @@ def test_a_line_is_read_as_the_first_of_several(
 
 
 @pytest.mark.slow
-def test_the_states_of_these_tests_take_the_fast_paths(twins: Twins, server: RedisServer) -> None:
-    """If they did not, the tests above would compare general paths with themselves."""
+def test_the_generated_states_reach_every_fast_path(twins: Twins, server: RedisServer) -> None:
+    """Otherwise the tests above would compare the general paths with themselves."""
     taken = dict.fromkeys(("free", "wait", "end", "last", "hand over"), 0)
     marked_acquire = without(
         ACQUIRE,
@@ -565,7 +565,7 @@ def test_the_states_of_these_tests_take_the_fast_paths(twins: Twins, server: Red
     assert min(taken.values()) >= 5, taken
 
 
-def test_a_standing_clock_is_what_the_scripts_read(server: RedisServer, name: str) -> None:
+def test_the_patched_script_reads_the_frozen_clock(server: RedisServer, name: str) -> None:
     keys = keys_of(lock_key("fencedlock", name))
     with server.client() as raw:
         assert (
@@ -577,7 +577,7 @@ def test_a_standing_clock_is_what_the_scripts_read(server: RedisServer, name: st
 
 
 def check_shared_lock(raw: Any, name: str, kind: str, old: str = "", new: str = "") -> None:
-    """Take the same random steps with and without the ordinary cases, by a clock of our own."""
+    """Run the same random operations with and without the fast paths, on a simulated clock."""
     rng, now_us, scripts = random.Random(1), NOW_US, scripts_of().shared
     held: list[tuple[str, bytes]] = []
 
@@ -592,7 +592,7 @@ def check_shared_lock(raw: Any, name: str, kind: str, old: str = "", new: str = 
             keys = keys_of(lock_key(f"{side}{name}", "x"))  # the high-water mark follows our clock
             outcomes.append((raw.eval(each, 4, *keys, *given), raw.hgetall(keys[0])))
             if step % 20 == 0:
-                raw.delete(*keys[1:])  # as their time to live would
+                raw.delete(*keys[1:])  # as if these keys had expired
         assert outcomes[0] == outcomes[1]
         return outcomes[0][0].split()
 
@@ -615,7 +615,7 @@ def check_shared_lock(raw: Any, name: str, kind: str, old: str = "", new: str = 
 
 
 @pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
-def test_the_ordinary_cases_of_a_shared_lock_do_what_its_functions_do(
+def test_the_fast_paths_of_a_shared_lock_match_the_general_path(
     kind: str, server: RedisServer, name: str
 ) -> None:
     with server.client() as raw:

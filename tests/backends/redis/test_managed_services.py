@@ -1,16 +1,16 @@
-"""The restrictions of managed services, imitated by ACLs and by commands that are renamed away."""
+"""Waiters poll if pub/sub is restricted, as on some managed Redis services.
+
+The tests imitate the restrictions with ACLs and ``rename-command``.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,11 +18,11 @@ import pytest
 import fencedlock
 from fencedlock._backends.redis import polling
 from fencedlock._backends.redis.quorum.votes import Standing
-from fencedlock._cli.doctor import examine
 from fencedlock._core.responses import Waiting
 from fencedlock._platform.clock import now_seconds
+from tests.backends.redis.redis_helpers import user, without
 from tests.support.fixture_types import Connect, NewContender
-from tests.support.servers import REDIS_KINDS, ClusterServer, RedisServer, SentinelServer
+from tests.support.servers import RedisServer
 from tests.support.waiting import eventually, queue_up
 
 NewRedis = Callable[..., RedisServer]
@@ -33,36 +33,12 @@ PROMPT_SECONDS = 2.5
 REFUSALS = ["-publish", "-subscribe", "resetchannels", "-@pubsub"]
 
 
-def nodes_of(server: RedisServer) -> list[RedisServer]:
-    if isinstance(server, SentinelServer) and server.service is not None:
-        return server.service.servers
-    return server.nodes if isinstance(server, ClusterServer) else server.parts
-
-
-def user(server: RedisServer, *rules: str, name: str = "limited") -> str:
-    """Give a user all permissions except for these rules, and return its URL."""
-    for node in nodes_of(server):
-        with node.node_client() as raw:
-            raw.execute_command(
-                "ACL", "SETUSER", name, "on", ">secret", "~*", "&*", "+@all", *rules
-            )
-    return server.url.replace("//", f"//{name}:secret@")
-
-
-def without(command: str, server: RedisServer) -> RedisServer:
-    """Restart a server without this command."""
-    server.kill()
-    server.settings["include"] = str(server.folder / "renamed.conf")
-    Path(server.settings["include"]).write_text(f'rename-command {command} ""\n')
-    return server.start()
-
-
 def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [message for message in caplog.messages if "waiters poll" in message]
 
 
 def queued(client: fencedlock.Client, name: str) -> None:
-    """Wait until a claim of this client has read the response that it waits."""
+    """Wait until a claim of this client has received the response that it is queued."""
     claims = client._state.registered_claims
     eventually(lambda: [each for each in claims() if each.bound.name == name and each.recheck_at])
 
@@ -138,7 +114,7 @@ def test_the_waiters_of_every_primitive_poll_and_warn_once(
 
 
 @pytest.mark.parametrize("command", ["PUBLISH", "SUBSCRIBE"])
-def test_a_command_that_is_renamed_away(
+def test_waiters_poll_if_publish_or_subscribe_is_disabled(
     command: str, own_server: NewRedis, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = without(command, own_server()).url
@@ -149,7 +125,7 @@ def test_a_command_that_is_renamed_away(
 
 
 @pytest.mark.parametrize("rule", ["+publish", "-pubsub"])
-def test_nobody_polls_where_notifications_arrive(
+def test_waiters_do_not_poll_if_notifications_work(
     rule: str, own_server: NewRedis, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = user(own_server(), rule)
@@ -161,7 +137,7 @@ def test_nobody_polls_where_notifications_arrive(
 
 @pytest.mark.parametrize("primitive", ["FairLock", "Semaphore"])
 @pytest.mark.parametrize("kind", ["valkey", pytest.param("cluster", marks=pytest.mark.slow)])
-def test_a_releaser_that_loses_the_right_to_publish_delays_only_one_hand_off(
+def test_revoking_publish_from_a_holder_delays_only_one_hand_off(
     kind: str,
     primitive: str,
     own_server: NewRedis,
@@ -195,7 +171,7 @@ def test_a_releaser_that_loses_the_right_to_publish_delays_only_one_hand_off(
     assert hand_off_seconds(make(holder), wait, newcomer) < PROMPT_SECONDS
 
 
-def test_polling_begins_when_the_channels_are_revoked_and_ends_when_they_are_back(
+def test_a_waiter_polls_only_while_channel_permissions_are_revoked(
     own_server: NewRedis,
     connect: Connect,
     contender: NewContender,
@@ -223,7 +199,7 @@ def test_polling_begins_when_the_channels_are_revoked_and_ends_when_they_are_bac
 def test_a_waiter_that_may_not_subscribe_keeps_its_turn(
     primitive: str, own_server: NewRedis, connect: Connect
 ) -> None:
-    """Neither a waiter that is subscribed overtakes it, nor a holder that comes back at once."""
+    """Neither a subscribed waiter nor a holder that reacquires at once overtakes the waiter."""
     server = own_server()
     holder, deaf, hearing = map(connect, (server.url, user(server, "resetchannels"), server.url))
     order = []
@@ -245,7 +221,7 @@ def test_a_waiter_that_may_not_subscribe_keeps_its_turn(
 def test_a_waiter_of_a_quorum_goes_on_polling_if_a_server_is_slow(
     own_server: NewRedis, connect: Connect
 ) -> None:
-    """A vote that rests counts as a response, so a round can end with a single planned poll."""
+    """A server yielded to the holder counts as responding, so a round may plan only one poll."""
     url = user(own_server("quorum"), "-publish")
     waiter = connect(url)
     with ThreadPoolExecutor(1) as threads, connect(url).FairLock("x"):
@@ -312,97 +288,4 @@ def test_a_thousand_waiters_do_not_flood_the_server(
         await done.pop()  # The end of the loop cancels the others.
         return rate
 
-    assert asyncio.run(main()) < 1500  # At 10 ms each, they would ask for 100,000.
-
-
-# --- settings
-
-
-def doctor_warnings(client: fencedlock.Client) -> str:
-    return "\n".join(text for severity, text in examine(client) if severity != "ok")
-
-
-@pytest.mark.parametrize("server_kind", REDIS_KINDS)
-@pytest.mark.parametrize("hidden", ["renamed", "forbidden"])
-def test_without_config_the_settings_are_read_from_info(
-    server_kind: str, hidden: str, own_server: NewRedis, connect: Connect
-) -> None:
-    server = own_server(server_kind, maxmemory_policy="volatile-lru")
-    url = without("CONFIG", server).url if hidden == "renamed" else user(server, "-config")
-    client = connect(url)
-    for text in (doctor_warnings(client), "\n".join(client._state.backend.check_settings(20))):
-        assert text.count("(it is volatile-lru)") == 1
-        assert "could not check" not in text
-    assert doctor_warnings(client).count("set appendonly to yes") == 1
-
-
-def test_only_the_doctor_warns_of_a_missing_append_only_file(client: fencedlock.Client) -> None:
-    assert client._state.backend.check_settings(20) == []
-    assert "has no append-only file" in doctor_warnings(client)
-
-
-def test_an_unconfigured_process_names_the_library_and_the_server(own_server: NewRedis) -> None:
-    server = own_server(maxmemory_policy="volatile-ttl")
-    program = "import sys, fencedlock\nwith fencedlock.connect(sys.argv[1]).RLock('x'): input()"
-    command = [sys.executable, "-c", program, user(server, "-config")]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:
-        assert process.stderr is not None
-        line = process.stderr.readline()
-        process.communicate("\n")
-    assert line.startswith(
-        f"fencedlock has found that the lock server at 127.0.0.1:{server.port}/0 may evict"
-    )
-    assert "secret" not in line
-
-
-SAFE = {"appendonly": "yes", "appendfsync": "always"}
-
-
-@pytest.mark.parametrize(
-    ("settings", "rules", "expected"),
-    [
-        (SAFE, "", []),
-        ({"save": "3600 1"}, "", ["set appendonly to yes"]),  # a stock server
-        ({"appendonly": "yes"}, "", ["to always (it is everysec)"]),
-        (SAFE | {"appendfsync": "no"}, "", ["to always (it is no)"]),
-        (SAFE | {"no_appendfsync_on_rewrite": "yes"}, "", ["no-appendfsync-on-rewrite to no"]),
-        (SAFE | {"maxmemory_policy": "volatile-random"}, "", ["(it is volatile-random)"]),
-        (SAFE, "-publish", ["waiters poll"]),
-        (SAFE, "-config", ["make sure that appendfsync is always"]),
-        (SAFE, "-info", ["has replicas (INFO"]),
-        (SAFE, "-info -config", ["is noeviction", "appendonly is yes", "has replicas (INFO"]),
-    ],
-    ids=str,
-)
-def test_the_doctor_warns_of_each_way_to_grant_a_held_lock_again(
-    settings: dict[str, str],
-    rules: str,
-    expected: list[str],
-    own_server: NewRedis,
-    connect: Connect,
-) -> None:
-    client = connect(user(own_server(**settings), *rules.split()))
-    warnings = [each for each in doctor_warnings(client).splitlines() if "is slow" not in each]
-    assert len(warnings) == len(expected), warnings
-    for words, warning in zip(expected, warnings, strict=True):
-        assert words in warning
-
-
-@pytest.mark.parametrize("kind", ["quorum", pytest.param("cluster", marks=pytest.mark.slow)])
-def test_the_doctor_names_each_server(kind: str, own_server: NewRedis, connect: Connect) -> None:
-    server = own_server(kind, maxmemory_policy="volatile-lru", save="3600 1")
-    warnings = doctor_warnings(connect(user(server, "-config")))
-    for node in nodes_of(server):
-        assert warnings.count(f":{node.port}/0 may evict") == 1
-        assert warnings.count(f":{node.port}/0 has no append-only file") == 1
-
-
-def test_a_quorum_with_a_quarantine_needs_no_disk(own_server: NewRedis, connect: Connect) -> None:
-    backend = connect(own_server("quorum").url.partition("?")[0])._state.backend
-    assert backend.check_settings(20) + backend.diagnose(20).risks() == []
-
-
-def test_the_embedded_server_needs_no_fsync(short_folder: Path, connect: Connect) -> None:
-    backend = connect(f"embedded://{short_folder}/managed")._state.backend
-    assert backend.diagnose(20).risks() == []
+    assert asyncio.run(main()) < 1500  # Polling every 10 ms would send 100,000 requests per second.

@@ -1,5 +1,7 @@
-"""Grants that replicas have to confirm (``min_replicas``), and locks that stay closed for a while
-after a lease that ended without a release (``lock_delay``).
+"""``min_replicas`` and ``lock_delay`` on Redis.
+
+With ``min_replicas``, replicas must confirm each grant. With ``lock_delay``, a lock stays
+unavailable for a while after its lease has expired without a release.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ def replicas(own_server: NewRedis, master: RedisServer) -> list[RedisServer]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [1, 2])
-def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
+def test_acquire_fails_and_cleans_up_if_too_few_replicas_confirm(
     frozen: int,
     master: RedisServer,
     replicas: list[RedisServer],
@@ -61,7 +63,7 @@ def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
     with pytest.raises(BackendUnavailableError, match=f"{2 - frozen} of the 2 replicas"):
         lock.acquire(False)
     with pytest.raises(BackendUnavailableError, match=f"{2 - frozen} of the 2 replicas"):
-        lock.acquire()  # asks again and again, and the server repeats its grant
+        lock.acquire()  # keeps retrying, and the server repeats its grant
     assert time.monotonic() - began < 4
     eventually(lambda: not client.inspect("x").locked)
     for replica in replicas[:frozen]:
@@ -70,7 +72,7 @@ def test_a_lock_that_too_few_replicas_have_is_refused_and_nothing_is_left(
         pass
 
 
-def test_a_lock_that_is_kept_for_somebody_has_to_be_confirmed_too(
+def test_detach_and_release_with_keep_wait_for_replicas(
     master: RedisServer,
     replicas: list[RedisServer],
     connect: Connect,
@@ -84,7 +86,7 @@ def test_a_lock_that_is_kept_for_somebody_has_to_be_confirmed_too(
     with pytest.raises(BackendUnavailableError, match="1 of the 2 replicas"):
         detached.detach()
     kept.release(keep=60)
-    assert "the release of lock 'kept' was not confirmed" in caplog.text  # so it is repeated
+    assert "the release of lock 'kept' was not confirmed" in caplog.text  # so it is retried
     replicas[0].thaw()
 
 
@@ -107,7 +109,7 @@ def _prepare(operation: str, client: fencedlock.Client, name: str) -> Callable[[
 @pytest.mark.parametrize(
     "operation", ["detach", "keep", "raise_floor", "attach", "renew", "acquire", "permit"]
 )
-def test_a_repeated_request_that_finds_its_work_done_has_to_be_confirmed_too(
+def test_a_retry_of_an_already_applied_request_waits_for_replicas(
     operation: str,
     own_server: NewRedis,
     proxy: NewProxy,
@@ -182,7 +184,7 @@ def test_an_acquisition_is_retried_when_the_master_becomes_a_replica(
         visited.result(60)
 
 
-def test_a_renewal_that_too_few_replicas_have_does_not_move_the_deadline(
+def test_an_unconfirmed_renewal_does_not_extend_the_deadline(
     master: RedisServer, replicas: list[RedisServer], connect: Connect
 ) -> None:
     """Otherwise a replica that takes over could grant the lock before the holder's deadline."""
@@ -196,7 +198,7 @@ def test_a_renewal_that_too_few_replicas_have_does_not_move_the_deadline(
         replica.thaw()
 
 
-def test_waiters_are_served_in_order_and_only_with_confirmed_grants(
+def test_a_hand_off_waits_for_replicas(
     master: RedisServer, replicas: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     client = connect(master.url, min_replicas=2)
@@ -215,7 +217,7 @@ def test_waiters_are_served_in_order_and_only_with_confirmed_grants(
     waiter.ask("release", "x")
 
 
-def test_tasks_have_confirmed_grants_too(
+def test_an_asyncio_acquire_waits_for_replicas(
     master: RedisServer, replicas: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(master.url, min_replicas=2, socket_timeout=2)
@@ -237,7 +239,7 @@ def test_tasks_have_confirmed_grants_too(
     asyncio.run(contend())
 
 
-def test_a_grant_by_hand_off_has_the_delay_too(
+def test_lock_delay_applies_to_a_hand_off(
     master: RedisServer, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(master.url, lock_delay=100, ttl=10)
@@ -262,7 +264,7 @@ def test_a_grant_by_hand_off_has_the_delay_too(
         ("etcd://h?min_replicas=1", "not to etcd"),
     ],
 )
-def test_bad_settings(url: str, message: str) -> None:
+def test_an_invalid_min_replicas_or_lock_delay_is_rejected(url: str, message: str) -> None:
     if url.startswith("etcd"):
         pytest.importorskip("grpc", reason="grpcio is not installed")
     with pytest.raises(ConfigurationError, match=message):

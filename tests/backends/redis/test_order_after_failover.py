@@ -1,4 +1,4 @@
-"""Waiters keep their order when another server takes over, and dead ones are still passed over."""
+"""Waiters keep their order after a failover, and dead waiters are still skipped."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 import redis
 
 import fencedlock
-from tests.backends.redis.test_cluster import master_of_slot, master_port_at, moving_away
+from tests.backends.redis.redis_helpers import master_of_slot, master_port_at, moving_away
 from tests.support.fixture_types import Connect, NewProxy
 from tests.support.servers import SentinelService, replicate_in_cluster, wait_for_replicas
 from tests.support.waiting import eventually
@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.slow
 
 RECONNECT_SECONDS = 1.0
-"""For how long a waiter keeps its turn: see queue.lua."""
+"""How long a disconnected waiter keeps its turn: see queue.lua."""
 
 WAITER = """
 import sys, fencedlock
@@ -42,7 +42,7 @@ HOLDS = {
 class Service(NamedTuple):
     url: str
     fail_over: Callable[[], float | None]
-    """If it takes long, it returns a later time before which no client has noticed it."""
+    """Fails over. A slow failover returns the latest time at which no client could know of it."""
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ NewWaiter = Callable[[fencedlock.Client, str, str], "subprocess.Popen[bytes]"]
 
 @pytest.fixture
 def waiter() -> Iterator[NewWaiter]:
-    """Starts a process that waits at the end of the queue, and then keeps what it gets."""
+    """Starts a process that joins the queue, and never releases the lock once it has it."""
 
     def start(client: fencedlock.Client, url: str, hold: str) -> subprocess.Popen[bytes]:
         before = len(client.inspect("x").waiters)
@@ -171,7 +171,7 @@ def test_a_waiter_that_reconnects_late_keeps_its_turn(
 
 @pytest.mark.parametrize("hold", HOLDS)
 @pytest.mark.parametrize("topology", ["address", "slot"])
-def test_dead_waiters_are_passed_over_before_their_places_expire(
+def test_dead_waiters_are_skipped_before_their_places_expire(
     topology: str, hold: str, request: pytest.FixtureRequest, connect: Connect, waiter: NewWaiter
 ) -> None:
     service: Service = request.getfixturevalue(topology)

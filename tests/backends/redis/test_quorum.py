@@ -1,10 +1,9 @@
-"""Locks that most of several independent servers have to grant."""
+"""``redis+quorum://``: locks that a majority of independent Redis servers must grant."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,6 +29,7 @@ from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Busy, Gone, NotOurs, Renewed, Waiting
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import this_thread
+from tests.backends.redis.redis_helpers import has_all, url_of
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually, is_free, queue_up
@@ -42,26 +42,10 @@ def nodes(own_server: NewRedis) -> list[RedisServer]:
     return [own_server() for _ in range(3)]
 
 
-def url_of(nodes: list[RedisServer], quarantine: float | None = 0) -> str:
-    hosts = ",".join(f"127.0.0.1:{node.port}" for node in nodes)
-    options = "" if quarantine is None else f"?quarantine={quarantine}"
-    return f"redis+quorum://{hosts}/0{options}"
-
-
-def has_all(lock: fencedlock.RLock | fencedlock.Lock, nodes: list[RedisServer]) -> bool:
-    """Return True if these servers have granted the lock to its holder."""
-    (claim,) = re.findall(r"owner=\S+/(\w+) ", repr(lock))
-    owners = []
-    for node in nodes:
-        with fencedlock.connect(node.url) as alone:
-            owners.append(alone.inspect("x").owner or "")
-    return all(claim in owner for owner in owners)
-
-
 def know_token(nodes: list[RedisServer], token: fencedlock.FencingToken) -> bool:
-    """Return True if these servers know the hold by this token.
+    """Return True if all these servers store this token for the hold.
 
-    One that was asked late may have granted the lock with another one, until its renewal.
+    A server that got the request late may store a different token until the next renewal.
     """
     for node in nodes:
         with fencedlock.connect(node.url) as alone:
@@ -86,7 +70,7 @@ def restart_empty(node: RedisServer) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [kill, freeze, restart_empty])
 @pytest.mark.parametrize("place", range(3))
-def test_a_minority_may_fail(
+def test_locks_work_while_a_minority_of_servers_fails(
     fault: Callable[[RedisServer], None],
     place: int,
     nodes: list[RedisServer],
@@ -117,7 +101,7 @@ def test_a_minority_may_fail(
 def test_a_hold_survives_servers_that_fail_one_after_another(
     kind: str, nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """A server that has forgotten the hold, or could not be asked for long, grants it anew."""
+    """A server that has lost the hold, or was unreachable for a long time, grants it again."""
     ttl = 3
     client = connect(url_of(nodes), ttl=ttl, socket_timeout=1)
     lock, competitor = getattr(client, kind)("x"), connect(url_of(nodes), ttl=ttl).RLock("x")
@@ -138,7 +122,7 @@ def test_a_hold_survives_servers_that_fail_one_after_another(
     competitor.release()
 
 
-def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
+def test_a_holder_leaves_the_queue_of_a_server_that_grants_late(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     alone, client = connect(nodes[2].url), connect(url_of(nodes), ttl=3)
@@ -155,7 +139,7 @@ def test_a_holder_that_gets_the_last_server_late_leaves_nothing_in_its_queue(
     waiter.ask("release", "x")
 
 
-def test_an_error_of_a_server_keeps_nothing_alive(
+def test_a_server_error_creates_no_reference_cycle(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     """Otherwise, a connection that an interrupt drops would stay open until the next collection."""
@@ -171,7 +155,7 @@ def test_an_error_of_a_server_keeps_nothing_alive(
         gc.enable()
 
 
-def test_an_acquisition_leaves_nothing_to_the_garbage_collector(
+def test_acquire_and_release_create_no_reference_cycle(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(url_of(nodes))
@@ -192,8 +176,8 @@ def test_an_acquisition_leaves_nothing_to_the_garbage_collector(
         gc.enable()
 
 
-def test_a_request_without_a_response_may_still_be_executed(connect: Connect) -> None:
-    """So a withdrawal has to name the time until which the server has to refuse it."""
+def test_a_claim_is_marked_unanswered_until_its_response_arrives(connect: Connect) -> None:
+    """The server may still execute it, so a withdrawal must say until when to reject it."""
     backend: Any = connect("redis+quorum://h1,h2,h3")._state.backend
     lock = backend._nodes[0].bind_lock("x")
     claim = Claim("c/1/1", lock, this_thread.owner, 30, fair=True, blocking=True)
@@ -205,21 +189,21 @@ def test_a_request_without_a_response_may_still_be_executed(connect: Connect) ->
     assert not claim.backend_state.unanswered
 
 
-def test_a_holder_that_never_waited_gets_the_last_server_soon(
+def test_a_holder_soon_acquires_a_server_that_was_busy(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     competitor, lock = connect(nodes[0].url).Lock("x"), connect(url_of(nodes), ttl=60).RLock("x")
     competitor.acquire()
     with lock:
-        time.sleep(0.3)  # by then, the holder has asked for the server in vain
+        time.sleep(0.3)  # by then, this server has refused the holder's request
         competitor.release()
         eventually(partial(has_all, lock, nodes), timeout=10)
 
 
-def test_a_keepalive_does_not_put_off_the_next_request(
+def test_a_keepalive_does_not_postpone_the_next_request(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    """The claim may have lost its places at all servers, and then it has to ask."""
+    """The claim may have lost its place on every server, and must then request the lock again."""
     client, waiting = connect(url_of(nodes), ttl=30), connect(url_of(nodes), ttl=30)
     waiter = contender("thread", waiting)
     with client.RLock("x"):
@@ -236,7 +220,7 @@ def test_a_keepalive_does_not_put_off_the_next_request(
     waiter.ask("release", "x")
 
 
-def test_a_server_does_not_take_back_what_was_ended_by_force(
+def test_renew_does_not_restore_a_hold_after_force_release(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(url_of(nodes))
@@ -250,10 +234,10 @@ def test_a_server_does_not_take_back_what_was_ended_by_force(
         lock.release()
 
 
-def test_force_ends_a_hold_of_which_the_servers_know_different_tokens(
+def test_force_release_works_if_servers_store_different_tokens(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """One of them has granted the lock late, and the other two have agreed before."""
+    """One server granted the lock late, after the other two had agreed on a token."""
     client = connect(url_of(nodes), ttl=30)
     lock = client.RLock("x")
     lock.acquire()
@@ -261,7 +245,7 @@ def test_force_ends_a_hold_of_which_the_servers_know_different_tokens(
     with redis.Redis(port=nodes[2].port) as server:
         (key,) = (key for key in server.scan_iter("*{x}*") if server.type(key) == b"hash")
         server.hincrby(key, "token", 1)
-    nodes[1].freeze()  # so that the tokens of the others are as frequent
+    nodes[1].freeze()  # so that the two different tokens are tied
     try:
         assert client.force_release("x")
         assert client.inspect("x").owner is None
@@ -273,10 +257,10 @@ def test_force_ends_a_hold_of_which_the_servers_know_different_tokens(
         lock.renew()
 
 
-def test_force_has_ended_a_hold_when_it_says_so(
+def test_force_release_returns_only_after_the_lock_is_free(
     nodes: list[RedisServer], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One server reports late by which token it knows the hold, and another one ends it late."""
+    """One server is slow to report its token, and another server is slow to release the hold."""
 
     def delay(method: str, node: RedisServer, seconds: float) -> None:
         undelayed = getattr(LockAtServer, method)
@@ -305,10 +289,10 @@ def test_force_has_ended_a_hold_when_it_says_so(
         lock.release()
 
 
-def test_a_renewal_by_a_token_that_is_being_replaced_loses_no_server(
+def test_a_renewal_with_an_outdated_token_does_not_lose_the_vote(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """It responds that the hold is not there, because the server knows it by another token."""
+    """The server responds that it does not have the hold, because it stores a different token."""
     lock = connect(url_of(nodes), ttl=30).RLock("x")
     with lock:
         eventually(lambda: has_all(lock, nodes))
@@ -327,14 +311,14 @@ def test_a_renewal_by_a_token_that_is_being_replaced_loses_no_server(
         vote.is_lost = False
 
 
-def test_the_earliest_of_several_claims_gets_the_servers_of_the_others() -> None:
+def test_claim_ids_sort_by_arrival_time() -> None:
     ids = (id_parts(f"c-1/2/{key}", "c", at) for key, at in (("ff", 9), ("00", 10)))
     early, late = ("7".join(parts) for parts in ids)
     assert key_of(early) < key_of(late)
     assert [id_of_whole(each) for each in (early, late)] == ["c-1/2/ff", "c-1/2/00"]
 
 
-def test_a_hold_lasts_until_its_servers_are_no_majority_any_more() -> None:
+def test_the_deadline_is_when_the_hold_loses_its_majority() -> None:
     ballot: Any = Ballot()
     ballot.votes = [None] * 3
     grants = [(1, deadline, False, False) for deadline in (30.0, 10.0, 20.0)]
@@ -343,13 +327,13 @@ def test_a_hold_lasts_until_its_servers_are_no_majority_any_more() -> None:
     assert ballot.deadline_of(grants[:1]) == 0
 
 
-def test_a_try_looks_again_when_others_have_single_servers(
+def test_a_nonblocking_acquire_retries_after_a_split_vote(
     nodes: list[RedisServer],
     connect: Connect,
     contender: NewContender,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Some servers hear of a release, or of the end of a try, later than the others."""
+    """A release, or the withdrawal of a failed acquire, reaches some servers later than others."""
     monkeypatch.setattr(quorum_lock, "MAX_SPLITS", 100_000)
     ending = [connect(node.url, ttl=TTL_SECONDS).RLock("x") for node in nodes[1:]]
     for lock in ending:
@@ -364,10 +348,10 @@ def test_a_try_looks_again_when_others_have_single_servers(
     trying.ask("release", "x")
 
 
-def test_a_server_that_has_restarted_grants_nothing_that_would_end_a_hold(
+def test_inspect_does_not_count_a_quarantined_server_as_free(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """So the hold lasts until another one has forgotten it, too."""
+    """A quarantined server grants nothing, so the hold lasts until a second server drops it."""
     client = connect(url_of(nodes), ttl=90)
     lock = client.RLock("x")
     with lock as token:
@@ -381,14 +365,14 @@ def test_a_server_that_has_restarted_grants_nothing_that_would_end_a_hold(
         backend: Any = client._state.backend
         young = backend._nodes[0]
         young.quarantine_seconds, young.run_id = 3600, "another"
-        young._checked = -1  # so it is asked when it has started
+        young._checked = -1  # so that the client asks for the server's start time
         assert client.inspect("x").remaining > 31
 
 
-def test_a_server_that_was_away_learns_of_a_release(
+def test_a_release_is_retried_on_a_server_that_was_down(
     lasting: list[RedisServer], connect: Connect
 ) -> None:
-    """Otherwise the lock would be closed until its lease ends, if another server fails then."""
+    """Otherwise, if another server failed, the lock would be unavailable until its lease ends."""
     nodes = lasting
     client = connect(url_of(nodes), ttl=60)
     lock = client.RLock("x")
@@ -405,14 +389,14 @@ def test_a_server_that_was_away_learns_of_a_release(
 
 @pytest.fixture
 def lasting(own_server: NewRedis) -> list[RedisServer]:
-    """Servers that come back with all of their data."""
+    """Servers that keep all their data across a restart."""
     return [own_server(appendonly="yes", appendfsync="always") for _ in range(3)]
 
 
-def test_a_server_that_was_silent_learns_of_many_releases(
+def test_many_releases_are_retried_on_a_server_that_was_frozen(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """They are more than the threads that wait for it."""
+    """There are more releases than threads that send requests to this server."""
     client = connect(url_of(nodes), ttl=120, socket_timeout=0.5)
     locks = [client.RLock(f"lock/{number}") for number in range(16)]
     for lock in locks:
@@ -433,7 +417,7 @@ def test_a_server_that_was_silent_learns_of_many_releases(
     eventually(are_free)
 
 
-def test_a_waiter_takes_back_a_server_that_it_had_left_to_the_holder(
+def test_a_waiter_reacquires_a_server_that_it_yielded_to_the_holder(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
     client, waiter = (
@@ -456,10 +440,10 @@ def test_a_waiter_takes_back_a_server_that_it_had_left_to_the_holder(
     waiter.ask("release", "x")
 
 
-def test_a_waiter_leaves_only_a_minority_to_the_holder(
+def test_a_waiter_yields_only_a_minority_of_servers_to_the_holder(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    """It had left each server when that was free, if a busy machine reported them one by one."""
+    """Regression: the waiter yielded every server if a busy machine reported them free in turn."""
     client = connect(url_of(nodes), ttl=60)
     lock, waiter = client.RLock("x"), contender("process", client)
     lock.acquire()
@@ -468,7 +452,7 @@ def test_a_waiter_leaves_only_a_minority_to_the_holder(
     eventually(lambda: has_all(lock, nodes) and client.inspect("x").waiters)
     first, second, last = (connect(node.url, ttl=60) for node in nodes)
     assert first.force_release("x")
-    eventually(lambda: is_free(first, "x"))  # the waiter has left it to the holder
+    eventually(lambda: is_free(first, "x"))  # the waiter has yielded this server to the holder
     assert not waiter.answered()
     assert second.force_release("x")
     eventually(lambda: not is_free(first, "x") and not is_free(second, "x"), 5)
@@ -481,14 +465,14 @@ def test_a_waiter_leaves_only_a_minority_to_the_holder(
 
 
 @pytest.mark.parametrize("kind", ["thread", "task"])
-def test_a_waiter_whose_places_are_gone_takes_new_ones_at_once(
+def test_a_waiter_removed_from_all_queues_requeues_immediately(
     kind: str,
     nodes: list[RedisServer],
     connect: Connect,
     contender: NewContender,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Servers pass over a waiter that seems to be dead. Until it is back, it is overtaken."""
+    """Servers skip a waiter that seems dead, and others overtake the waiter until it requeues."""
     monkeypatch.setattr(quorum_lock, "RETRY_SECONDS", 60)
     client, waiter = connect(url_of(nodes)), contender(kind, connect(url_of(nodes)))
     with client.FairLock("x"):
@@ -506,7 +490,7 @@ def test_a_waiter_whose_places_are_gone_takes_new_ones_at_once(
     waiter.ask("release", "x")
 
 
-def test_a_majority_that_is_away_is_an_error_in_time(
+def test_acquire_raises_promptly_if_a_majority_is_unavailable(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     client = connect(url_of(nodes), ttl=TTL_SECONDS, socket_timeout=0.5, outage_timeout=1)
@@ -527,10 +511,10 @@ def test_a_majority_that_is_away_is_an_error_in_time(
         nodes[1].thaw()
 
 
-def test_a_server_that_has_forgotten_its_locks_does_not_count(
+def test_a_quarantined_server_does_not_count_towards_a_majority(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    """The holder has two servers. One of them forgets, and the third one has never known."""
+    """The holder has two servers. One loses its data, and the third never had the hold."""
     careful, careless = (
         connect(url_of(nodes, quarantine), ttl=TTL_SECONDS, socket_timeout=0.5)
         for quarantine in (None, 0)
@@ -540,7 +524,7 @@ def test_a_server_that_has_forgotten_its_locks_does_not_count(
     holder.ask("make", "x", "RLock")
     assert holder.ask("acquire", "x")
     token = int(holder.ask("token", "x"))
-    holder.freeze()  # it would take the empty servers for its hold
+    holder.freeze()  # otherwise the holder would reacquire the empty servers
     nodes[1].kill()
     nodes[1].start()
     nodes[2].start()
@@ -563,7 +547,7 @@ def test_a_server_that_has_forgotten_its_locks_does_not_count(
 def test_tokens_rise_from_one_majority_to_the_next(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """The clock of one server is an hour ahead of those of the others, as far as tokens tell."""
+    """One server issues tokens as if its clock were an hour ahead of the other clocks."""
     with connect(nodes[0].url) as ahead:
         with ahead.RLock("x") as token:
             pass
@@ -586,10 +570,10 @@ def test_tokens_rise_from_one_majority_to_the_next(
         node.start()
 
 
-def test_many_contenders_get_on_with_it(
+def test_concurrent_contenders_all_acquire_with_distinct_tokens(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    """Contenders that come at the same time get different servers first."""
+    """Concurrent contenders split the servers among themselves at first."""
     client = connect(url_of(nodes), ttl=TTL_SECONDS)
     crowds = [contender("process", client) for _ in range(2)]
     for crowd in crowds:
@@ -598,7 +582,9 @@ def test_many_contenders_get_on_with_it(
     assert len({token for token, _ in served}) == 20
 
 
-def test_clients_of_the_servers(nodes: list[RedisServer], connect: Connect) -> None:
+def test_connect_accepts_a_list_of_client_objects(
+    nodes: list[RedisServer], connect: Connect
+) -> None:
     clients = [redis.Redis(port=node.port) for node in nodes]
     with connect(clients, ttl=1).RLock("x") as token:
         assert connect(url_of(nodes)).inspect("x").token == int(token)
@@ -618,12 +604,12 @@ def test_clients_of_the_servers(nodes: list[RedisServer], connect: Connect) -> N
         ("redis+quorum://a,b,c/0?ttl=60&quarantine=30", "lease of 60 s .* quarantine of 30 s"),
     ],
 )
-def test_bad_targets(target: object, message: str) -> None:
+def test_an_invalid_quorum_url_or_client_list_is_rejected(target: object, message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         fencedlock.connect(target)
 
 
-def test_what_a_quorum_does_not_have_is_refused_and_loses_nothing(
+def test_unsupported_features_are_rejected_without_losing_the_lock(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     client, calls = connect(url_of(nodes, quarantine=TTL_SECONDS), ttl=TTL_SECONDS), list[int]()
@@ -664,7 +650,7 @@ def test_what_a_quorum_does_not_have_is_refused_and_loses_nothing(
         client.RLock("x", ttl=60)
 
 
-def test_doctor_tells_of_each_server(
+def test_the_doctor_reports_each_server(
     nodes: list[RedisServer], capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes[2].kill()
@@ -676,7 +662,7 @@ def test_doctor_tells_of_each_server(
     assert output.count("a server of the quorum is unavailable") == 1
 
 
-def test_the_log_tells_once_that_a_server_is_away_and_once_that_it_is_back(
+def test_the_outage_and_recovery_of_a_server_are_each_logged_once(
     nodes: list[RedisServer], connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     lock = connect(url_of(nodes)).RLock("x")
@@ -697,10 +683,10 @@ def test_the_log_tells_once_that_a_server_is_away_and_once_that_it_is_back(
     assert f":{nodes[0].port}/0 is back in the quorum" in output[1]
 
 
-def test_who_waits_in_vain_for_a_quorum_that_has_restarted_hears_why(
+def test_a_timeout_during_quarantine_raises_backend_unavailable_error(
     nodes: list[RedisServer], connect: Connect, contender: NewContender
 ) -> None:
-    """Nobody holds the lock, so nothing may say that somebody does."""
+    """Nobody holds the lock, so the result must not suggest that the lock is held."""
     client = connect(url_of(nodes, quarantine=60), ttl=TTL_SECONDS)
     for kind in ("thread", "task"):
         waiting = contender(kind, client)
@@ -708,10 +694,10 @@ def test_who_waits_in_vain_for_a_quorum_that_has_restarted_hears_why(
             waiting.ask("acquire", "x", timeout=0.5)
 
 
-def test_a_response_from_before_a_message_takes_no_grant_away(
+def test_a_stale_response_does_not_revoke_a_newer_grant(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """Otherwise another claim would get the server while this one counts on it."""
+    """Otherwise another claim would get the server while this claim relies on its grant."""
     lock = connect(url_of(nodes), ttl=TTL_SECONDS).RLock("x")
     with lock:
         (hold,) = handle_of(lock).settings.entry.holds.values()
@@ -727,7 +713,7 @@ def test_a_response_from_before_a_message_takes_no_grant_away(
         assert vote.claim.grant is None
 
 
-def test_a_response_from_before_a_lift_does_not_bring_the_old_token_back(
+def test_a_stale_response_does_not_restore_a_replaced_token(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     """The next renewal would use that token, and take the server's refusal for a forced release."""
@@ -743,10 +729,10 @@ def test_a_response_from_before_a_lift_does_not_bring_the_old_token_back(
         assert vote.claim.grant[0] == hold.token + 1
 
 
-def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
+def test_an_abandoned_grant_is_doubtful_while_a_server_reports_a_holder(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """The lease may have been over too early at one of the two others."""
+    """The holder's lease may have expired too early on one of the other two servers."""
     lock = connect(url_of(nodes), ttl=60).RLock("x")
     lock.acquire()
     (hold,) = handle_of(lock).settings.entry.holds.values()
@@ -771,10 +757,10 @@ def test_a_server_that_names_a_holder_is_believed_until_it_has_been_silent(
         lock.release()
 
 
-def test_what_is_left_of_a_hold_ends_with_its_lease(
+def test_an_expired_hold_is_removed_from_the_servers(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
-    """Keepalives may have renewed it at one server, which would block others for another lease."""
+    """Keepalives may have renewed the hold on one server, blocking others for another lease."""
     client, alone = connect(url_of(nodes), ttl=60), connect(nodes[0].url)
     lock = client.RLock("x")
     lock.acquire()
@@ -788,7 +774,7 @@ def test_what_is_left_of_a_hold_ends_with_its_lease(
         lock.release()
 
 
-def test_a_hold_that_was_ended_by_force_after_a_rolling_restart_stays_lost(
+def test_force_release_after_a_rolling_restart_is_final(
     lasting: list[RedisServer], connect: Connect
 ) -> None:
     client, other = (connect(url_of(lasting), ttl=60) for _ in range(2))
@@ -833,7 +819,7 @@ def test_restarts_after_a_forced_release_do_not_bring_the_hold_back(
         lock.release()
 
 
-def test_inspect_reports_the_depth_that_most_servers_have(
+def test_info_reports_the_depth_that_a_majority_stores(
     nodes: list[RedisServer], connect: Connect
 ) -> None:
     lock = connect(url_of(nodes), ttl=300).RLock("x")
@@ -844,7 +830,9 @@ def test_inspect_reports_the_depth_that_most_servers_have(
         eventually(lambda: lock.info().count == 1, 10)
 
 
-def test_a_frozen_server_delays_nobody_for_long(nodes: list[RedisServer], connect: Connect) -> None:
+def test_calls_do_not_wait_for_a_frozen_server_to_time_out(
+    nodes: list[RedisServer], connect: Connect
+) -> None:
     client, alone = connect(url_of(nodes), ttl=60), connect(nodes[0].url)
     with client.RLock("warm"):
         pass
@@ -862,7 +850,7 @@ def test_a_frozen_server_delays_nobody_for_long(nodes: list[RedisServer], connec
         nodes[2].thaw()
 
 
-def test_the_first_claim_of_a_host_with_a_wrong_clock_has_its_right_place(
+def test_a_wrong_local_clock_does_not_affect_the_first_claims_order(
     nodes: list[RedisServer], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right = time.time_ns
@@ -875,7 +863,7 @@ def test_the_first_claim_of_a_host_with_a_wrong_clock_has_its_right_place(
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_a_message_of_a_server_that_may_have_forgotten_holds_makes_the_claim_ask(
+def test_a_notification_from_an_untrusted_server_only_triggers_a_poll(
     counts: bool,
 ) -> None:
     output: list[str] = []

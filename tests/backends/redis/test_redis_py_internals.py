@@ -72,7 +72,7 @@ def test_the_redirections_of_a_cluster_have_their_own_classes(package: Any) -> N
         (lambda cls: error_parser_of(cls()), "_parser"),
     ],
 )
-def test_a_missing_name_is_reported(use: Callable[[type], object], name: str) -> None:
+def test_a_missing_private_attribute_is_reported(use: Callable[[type], object], name: str) -> None:
     class Rewritten:
         """A connection class of a future release."""
 

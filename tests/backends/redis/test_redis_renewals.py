@@ -1,6 +1,6 @@
-"""A manual renewal at the same time as an automatic one.
+"""``renew()`` running concurrently with an automatic renewal.
 
-In whichever order they come, the holder never believes in a longer lease than the server keeps.
+In either order, the holder never assumes a longer lease than the server stores.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 
 
 class _Gate:
-    """Stops the heartbeat's thread once, at a place where the system may interrupt any thread."""
+    """Pauses the heartbeat thread once, at a point where any thread may be preempted."""
 
     def __init__(self) -> None:
         self.reached = threading.Event()
@@ -45,7 +45,7 @@ def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
 
 
 def _renewals(wire: Proxy) -> Callable[[], int]:
-    """Return a function that returns the number of answers to renewals from now on."""
+    """Return a function that counts the responses to renewals from now on."""
     answers: list[bytes] = []
     wire.reply_rule = lambda reply: answers.append(reply) if b"+renewed" in reply else None
     return lambda: len(answers)
@@ -54,7 +54,7 @@ def _renewals(wire: Proxy) -> Callable[[], int]:
 def assert_believed(
     lock: fencedlock.RLock, client: fencedlock.Client, lease_seconds: float
 ) -> None:
-    """Assert that the holder believes in about this lease, and in no more than the server keeps."""
+    """Assert that ``remaining()`` is about this lease, and no longer than the server's lease."""
     kept = client.inspect(lock.name).remaining
     believed = lock.remaining()
     assert believed <= kept + 0.1
@@ -62,7 +62,7 @@ def assert_believed(
 
 
 @pytest.mark.parametrize(("before", "after"), [(60, 5), (5, 60)])
-def test_an_automatic_renewal_whose_response_is_read_after_a_manual_one(
+def test_a_late_heartbeat_response_does_not_override_renew(
     before: float,
     after: float,
     gate: _Gate,
@@ -94,7 +94,7 @@ def test_an_automatic_renewal_whose_response_is_read_after_a_manual_one(
 
 
 @pytest.mark.parametrize(("before", "after"), [(60, 5), (5, 60)])
-def test_an_automatic_renewal_that_is_packed_while_a_manual_one_changes_the_lease(
+def test_a_concurrent_heartbeat_request_does_not_override_renew(
     before: float,
     after: float,
     gate: _Gate,
@@ -104,7 +104,7 @@ def test_an_automatic_renewal_that_is_packed_while_a_manual_one_changes_the_leas
     monkeypatch: pytest.MonkeyPatch,
     name: str,
 ) -> None:
-    """The heartbeat must not ask for the old lease with the number of the latest operation."""
+    """The heartbeat must not send the old TTL with the latest operation number."""
     lease_ms = RedisBackend.lease_ms
 
     def lease_ms_later(backend: RedisBackend, lease_seconds: float) -> int:

@@ -1,4 +1,4 @@
-"""Redis servers that are far away. No fixed timeout may be too short for them."""
+"""Redis over high-latency links, for which no fixed timeout may be too short."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def distant(proxy: NewProxy) -> NewProxy:
 
 
 def url_of(*links: Proxy) -> str:
-    """Return a URL whose ``SELECT`` takes the round trip that the proxy saves TCP's handshake."""
+    """Return a URL whose ``SELECT`` stands in for the round trip of the TCP handshake."""
     hosts = ",".join(f"127.0.0.1:{link.port}" for link in links)
     return f"redis://{hosts}/1" if len(links) == 1 else f"redis+quorum://{hosts}/1?quarantine=0"
 
@@ -49,7 +49,7 @@ def test_a_task_sends_its_release_once_on_an_idle_connection(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A second copy would report a lost lock if other clients had used the lock in between."""
+    """A duplicate release would report a lost lock if other clients had used it in between."""
     monkeypatch.setattr("fencedlock._backends.redis.pipe.STALE_SECONDS", 0)
     link = distant(server)
     client = connect(url_of(link))
@@ -62,7 +62,7 @@ def test_a_task_sends_its_release_once_on_an_idle_connection(
     assert sum(link.is_call(request, "release") for request in link.requests) == 1
 
 
-def test_a_timeout_below_the_round_trip_does_not_cost_the_connection(
+def test_a_timeout_below_the_round_trip_does_not_close_the_connection(
     server: RedisServer, proxy: NewProxy, connect: Connect
 ) -> None:
     """Withdrawals and the heartbeat's less important requests have such timeouts."""

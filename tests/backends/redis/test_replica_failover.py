@@ -1,4 +1,4 @@
-"""A server is replaced by its replica. Its name or address leads to the replica from then on."""
+"""Failover to a replica that takes over the master's host name or address."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def slow_pair(short_folder: Path, tmp_path: Path, proxy: NewProxy) -> Iterator[_
 
 @pytest.mark.parametrize("raised", [False, True])
 @pytest.mark.parametrize("asks_first", ["nothing", "another lock", "a renewal", "the clock"])
-def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
+def test_tokens_increase_after_a_lossy_failover_to_a_slower_clock(
     asks_first: str, raised: bool, slow_pair: _Pair, connect: Connect
 ) -> None:
     pair, wire = slow_pair, slow_pair.wire
@@ -123,7 +123,7 @@ def test_tokens_rise_after_a_grant_was_lost_and_the_new_servers_clock_is_behind(
 
 
 @pytest.mark.slow
-def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
+def test_a_waiter_subscribed_at_the_old_master_gets_no_hand_off(
     pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
     """The waiter's subscriber stays at the old master, and nobody listens at the new master.
@@ -160,7 +160,7 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
             assert direct.recv(100) == b"+released\r\n"  # at the new master, where nobody listens
         assert new.hget("fencedlock:{x}", "owner") is None, "granted to somebody who can't know"
         pair.wire.switch(pair.replica.port)
-        assert waiter.answer() is True  # it found out by itself
+        assert waiter.answer() is True  # without a notification
         granted = waiter.ask("token", "x")
         assert int(granted) > token
         assert int(new.hget("fencedlock:{x}", "token")) == int(granted)
@@ -168,10 +168,10 @@ def test_nobody_is_let_in_by_a_message_that_travelled_down_replication(
         assert listening.get_message(timeout=0.01) is None, "somebody rang at the new master"
         listening.close()
     with pytest.raises(LockLostError):
-        lock.release()  # the test has released it behind the holder's back
+        lock.release()  # the test has already released the lock directly on the server
 
 
-def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_again(
+def test_holds_and_hand_offs_survive_a_failover_within_the_lease(
     pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
     holder, waiting = connect(pair.wire.url, ttl=6), connect(pair.wire.url, ttl=6)
@@ -189,8 +189,8 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
     pair.promote()
     with pair.replica.client() as new:
         channel = f"fencedlock:inbox:{waiting.id}"
-        # A renewal has reached the old master. Then the connections of calls and of the subscriber
-        # left it.
+        # A renewal has reached the old master, so the client has moved its request connections and
+        # its subscriber to the new master.
         eventually(lambda: new.pubsub_numsub(channel)[0][1] == 1, 8)
         wanted.release()
         assert waiter.answer() is True
@@ -202,7 +202,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock_and_hand_offs_work_ag
     held.release()
 
 
-def test_read_only_closes_all_connections_those_in_flight_and_the_subscriber_too(
+def test_a_readonly_error_closes_all_connections_and_the_subscriber(
     pair: _Pair, connect: Connect, contender: NewContender
 ) -> None:
     remote = connect(pair.wire.url, ttl=30)
@@ -235,14 +235,14 @@ def is_alive(known: weakref.ref[Any]) -> bool:
 
 
 @pytest.mark.parametrize("answer", [LOSE, b"-LOADING Redis is loading the dataset in memory\r\n"])
-def test_a_subscriber_that_is_at_another_server_is_found_out_though_the_first_request_fails(
+def test_a_subscriber_moves_to_the_new_server_despite_a_failed_check(
     answer: str | bytes,
     own_server: Callable[..., Any],
     proxy: NewProxy,
     connect: Connect,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The connections of calls are closed, but the connection of the subscriber is not."""
+    """The request connections are closed, but the subscriber's connection stays open."""
     first, second = own_server(maxmemory_policy="allkeys-lru"), own_server()
     wire = proxy(first)
     # The check of the server's settings may take a quarter of this time for each request.
@@ -272,10 +272,10 @@ def test_a_subscriber_that_is_at_another_server_is_found_out_though_the_first_re
         eventually(lambda: raw.pubsub_numsub(f"fencedlock:inbox:{remote.id}")[0][1] == 1, 8)
 
 
-def test_what_was_sent_to_the_master_of_before_does_not_count(
+def test_a_request_sent_to_the_old_master_is_not_counted_as_sent(
     server: RedisServer, connect: Connect, proxy: Callable[..., Proxy]
 ) -> None:
-    """Otherwise a hold that the new master has lost would count as released by an earlier copy."""
+    """Otherwise a hold that the new master has lost would seem released by an earlier attempt."""
     wire = proxy(server)
     client = connect(wire.url, ttl=30)
     client.ping()

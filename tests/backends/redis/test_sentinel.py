@@ -1,4 +1,4 @@
-"""Locks on the master that sentinels name, through failovers."""
+"""Locks on a master that Redis Sentinel manages, including failovers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def is_monitored(server: RedisServer) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [kill, freeze, fail_over])
-def test_a_failover_within_the_lease_costs_nobody_the_lock(
+def test_a_holder_and_a_waiter_survive_a_failover_within_the_lease(
     fault: Callable[[SentinelService], None],
     service: SentinelService,
     connect: Connect,
@@ -96,7 +96,7 @@ def test_a_failover_within_the_lease_costs_nobody_the_lock(
 
 
 @pytest.mark.slow
-def test_a_hold_that_the_new_master_does_not_know_is_lost_and_not_released(
+def test_release_of_an_unreplicated_hold_raises_lock_lost_error(
     service: SentinelService, connect: Connect
 ) -> None:
     """Its grant was not replicated. Another client has held and released the lock meanwhile."""
@@ -125,9 +125,7 @@ def test_a_hold_that_the_new_master_does_not_know_is_lost_and_not_released(
 
 
 @pytest.mark.slow
-def test_a_sentinel_that_is_behind_does_not_lead_back(
-    service: SentinelService, connect: Connect
-) -> None:
+def test_an_outdated_sentinel_is_ignored(service: SentinelService, connect: Connect) -> None:
     behind = service.sentinels[2]
     with connect(service.url).RLock("x"):
         pass
@@ -141,7 +139,7 @@ def test_a_sentinel_that_is_behind_does_not_lead_back(
 
 
 @pytest.mark.smoke
-def test_a_ready_client_of_the_master_is_watched_too(
+def test_a_master_for_client_object_follows_a_failover(
     service: SentinelService, connect: Connect
 ) -> None:
     hosts = [("127.0.0.1", sentinel.port) for sentinel in service.sentinels]
@@ -162,7 +160,7 @@ def test_a_ready_client_of_the_master_is_watched_too(
         connect(forced.master_for(service.name)).ping()
 
 
-def test_a_service_that_the_sentinels_do_not_know(
+def test_an_unknown_service_name_raises_backend_misconfigured_error(
     service: SentinelService, connect: Connect
 ) -> None:
     url = service.url.replace(f"/{service.name}/", "/others/")
@@ -190,7 +188,7 @@ def test_closing_leaves_no_connection_to_a_sentinel(
     eventually(lambda: not connections(), 20)
 
 
-def test_no_sentinel_responds(connect: Connect) -> None:
+def test_unreachable_sentinels_raise_backend_unavailable_error(connect: Connect) -> None:
     client = connect("redis+sentinel://127.0.0.1:1,127.0.0.1:2/locks", outage_timeout=0.3)
     with pytest.raises(fencedlock.BackendUnavailableError, match="no sentinel of locks"):
         client.RLock("x").acquire()
@@ -205,12 +203,14 @@ def test_no_sentinel_responds(connect: Connect) -> None:
         ("redis+sentinel://h1/locks?colour=red", "unknown option"),
     ],
 )
-def test_a_wrong_url(url: str, words: str, connect: Callable[..., Any]) -> None:
+def test_an_invalid_sentinel_url_is_rejected(
+    url: str, words: str, connect: Callable[..., Any]
+) -> None:
     with pytest.raises(ConfigurationError, match=words):
         connect(url)
 
 
-def test_the_password_is_the_masters_and_sentinels_have_their_own(
+def test_the_master_and_the_sentinels_have_separate_passwords(
     connect: Callable[..., Any],
 ) -> None:
     client = connect("redis+sentinel://me:secret@h1,h2:1/locks/3?sentinel_password=other")
@@ -227,10 +227,10 @@ def test_the_password_is_the_masters_and_sentinels_have_their_own(
 
 
 @pytest.mark.slow
-def test_sentinels_that_were_set_up_anew_are_believed_after_a_while(
+def test_reconfigured_sentinels_are_trusted_after_a_delay(
     service: SentinelService, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They count from 0 again, as if they were behind."""
+    """Reconfigured sentinels restart at epoch 0, so they appear to be out of date."""
     monkeypatch.setattr(sentinels, "LOWER_EPOCH_SECONDS", 3.0)
     client, before = connect(service.url, ttl=TTL_SECONDS), service.master
     service.fail_over()
@@ -255,12 +255,14 @@ def test_sentinels_that_were_set_up_anew_are_believed_after_a_while(
         assert raw.exists("fencedlock:{x}")
 
 
-def test_sentinels_that_respond_late_do_not_put_that_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_sentinels_do_not_delay_accepting_a_lower_epoch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     service = redis.sentinel.Sentinel([("h", 1)]).master_for("locks")
     known = sentinels.Sentinels(service, "redis", Contact(is_made=True))
     before, anew = sentinels._Master(7, ("a", 1)), sentinels._Master(0, ("b", 1))
     assert known._newest(before, agreed=True) is before
-    for agreed in (True, False):  # the second time, most of them are silent
+    for agreed in (True, False):  # the second time, a majority does not respond
         assert known._newest(anew, agreed=agreed) is before
     monkeypatch.setattr(sentinels, "LOWER_EPOCH_SECONDS", 0.0)
     assert known._newest(anew, agreed=True) is anew
@@ -274,7 +276,7 @@ def test_a_forced_master_host_is_read_where_redis_py_has_the_option() -> None:
     assert sentinels._forced_master_host(manager) == "10.0.0.1"
 
 
-def test_the_doctor_compares_a_failover_with_the_lease(
+def test_the_doctor_compares_the_failover_time_with_the_ttl(
     service: SentinelService, capsys: pytest.CaptureFixture[str]
 ) -> None:
     main(["doctor", "--url", service.url])
@@ -292,7 +294,7 @@ def test_the_doctor_compares_a_failover_with_the_lease(
 
 
 @pytest.mark.slow
-def test_the_doctor_tells_why_no_failover_is_possible(
+def test_the_doctor_reports_why_no_failover_is_possible(
     service: SentinelService, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def output() -> str:

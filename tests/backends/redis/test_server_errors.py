@@ -1,7 +1,4 @@
-"""The errors of a server that does not serve.
-
-The library waits for the end of a state that passes. A state that stays is one clear error at once.
-"""
+"""Redis error responses: transient errors are retried, and permanent errors raise at once."""
 
 from __future__ import annotations
 
@@ -12,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -73,10 +69,10 @@ REFUSED = {
 
 
 def _in_script(words: str) -> list[str]:
-    """Return the words of an error as servers send them.
+    """Return the forms in which servers send this error message.
 
-    These are the words for a plain command, then for a command in a script before version 7.0, and
-    since then.
+    These are the forms for a plain command, for a command in a script before Redis 7.0, and for a
+    command in a script since Redis 7.0.
     """
     if words.startswith(
         (
@@ -117,14 +113,14 @@ def _in_script(words: str) -> list[str]:
         *((words, Meaning.REFUSED) for said in REFUSED.values() for words in _in_script(said)),
     ],
 )
-def test_each_has_its_meaning_as_either_package_reads_it(
+def test_errors_parsed_by_either_package_are_classified_correctly(
     package: str, words: str, meaning: Meaning
 ) -> None:
     parser = import_module(f"{package}._parsers.base").BaseParser
     assert meaning_of(parser.parse_error(words))[0] is meaning
 
 
-def test_a_lock_that_is_named_as_an_error_changes_no_meaning() -> None:
+def test_an_error_code_in_a_lock_name_does_not_affect_classification() -> None:
     words = (
         "ERR unknown command 'EVALSHA', with args beginning with: "
         "'f' '5' 'fencedlock:{READONLY }' 'fencedlock:{x -MOVED 1}'"
@@ -138,7 +134,7 @@ def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
 
 
 class _Says:
-    """Answers a number of calls of our scripts with an error, then lets the server answer."""
+    """Responds to a number of script calls with an error, and forwards later calls."""
 
     def __init__(self, wire: Proxy, words: str, times: int) -> None:
         self.left = times
@@ -155,7 +151,7 @@ class _Says:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", PASSES.values(), ids=list(PASSES))
-def test_what_passes_is_waited_out(
+def test_a_transient_error_is_retried(
     words: str, connect: Connect, client: fencedlock.Client, wire: Proxy, name: str
 ) -> None:
     lock = connect(wire.url, ttl=3).RLock(name)
@@ -196,7 +192,7 @@ def test_what_passes_is_waited_out(
 
 
 @pytest.mark.parametrize("words", [*STAYS.values(), *REFUSED.values()], ids=[*STAYS, *REFUSED])
-def test_what_stays_is_one_error_at_once(
+def test_a_permanent_error_raises_at_once(
     words: str, connect: Connect, wire: Proxy, name: str
 ) -> None:
     lock = connect(wire.url, ttl=10).RLock(name)
@@ -220,7 +216,7 @@ def test_what_stays_is_one_error_at_once(
 
 
 class _Situations:
-    """Ways to bring a real server into a state in which it does not serve, and out of it again."""
+    """Ways to make a real server temporarily unavailable, and to make it available again."""
 
     def __init__(self, kind: str, own_server: Callable[..., Any]) -> None:
         self._kind = kind
@@ -295,7 +291,7 @@ class _Situations:
 
 
 def _outcome(call: Callable[..., Any], *arguments: Any) -> Any:
-    """Return the result of the call, or the error that the server answers."""
+    """Return the result of the call, or the Redis error that it raises."""
     try:
         return call(*arguments)
     except redis.RedisError as error:
@@ -308,7 +304,7 @@ SITUATIONS = [name for name in vars(_Situations) if not name.startswith("_")]
 @pytest.mark.slow
 @pytest.mark.parametrize("server_kind", REDIS_KINDS)
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_a_real_server_that_does_not_serve_for_a_while_is_waited_for(
+def test_acquire_waits_for_a_temporarily_unavailable_server(
     situation: str,
     server_kind: str,
     own_server: Callable[..., Any],
@@ -330,7 +326,7 @@ def test_a_real_server_that_does_not_serve_for_a_while_is_waited_for(
         waiter.ask("release", "x")
 
 
-def test_a_node_of_a_cluster_says_what_it_is(
+def test_a_plain_url_for_a_cluster_node_suggests_the_cluster_scheme(
     own_server: Callable[..., Any], connect: Connect
 ) -> None:
     one, other = (own_server(cluster_enabled="yes") for _ in range(2))
@@ -356,62 +352,3 @@ def test_a_node_of_a_cluster_says_what_it_is(
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="a Redis Cluster"):
         connect(f"redis://127.0.0.1:{one.port}/1").RLock("x").acquire()
     assert time.monotonic() - begun < 2
-
-
-def test_tls_works_with_the_authority_named(
-    tls: tuple[RedisServer, int, Path], connect: Connect, contender: NewContender
-) -> None:
-    _, port, authority = tls
-    client = connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}", ttl=10)
-    waiter, lock = contender("thread", client), client.FairLock("x")
-    with lock:
-        waiter.tell("acquire", "x")
-        eventually(lambda: lock.info().waiters)
-    assert waiter.answer() is True
-    waiter.ask("release", "x")
-
-
-# CPython leaves a socket open whose peer resets just before the handshake, as on a busy machine.
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning")
-@pytest.mark.parametrize("call", ["acquire", "try", "acquire in time"])
-@pytest.mark.parametrize(
-    ("url", "words"),
-    [
-        ("rediss://127.0.0.1:{tls}/0", "certificate is not trusted"),
-        ("rediss://localhost:{tls}/0?ssl_ca_certs={authority}", "certificate is not trusted"),
-    ],
-)
-def test_a_certificate_that_is_not_trusted_is_one_clear_error_at_once(
-    url: str, words: str, call: str, tls: tuple[RedisServer, int, Path], connect: Connect
-) -> None:
-    server, port, authority = tls
-    lock = connect(url.format(tls=port, plain=server.port, authority=authority), ttl=30).RLock("x")
-    ways: dict[str, dict[str, Any]] = {
-        "acquire": {},
-        "try": {"blocking": False},
-        "acquire in time": {"timeout": 4},
-    }
-    for _ in range(2):
-        begun = time.monotonic()
-        with pytest.raises(fencedlock.BackendMisconfiguredError, match=words):
-            lock.acquire(**ways[call])
-        assert time.monotonic() - begun < 2
-
-
-@pytest.mark.parametrize(
-    ("url", "words"),
-    [
-        ("rediss://127.0.0.1:{plain}/0", "use redis://"),
-        ("redis://127.0.0.1:{tls}/0", "If this port uses TLS, use rediss://"),
-        ("redis://:password@127.0.0.1:{tls}/0", "If this port uses TLS, use rediss://"),
-    ],
-)
-def test_where_only_one_side_speaks_tls_the_error_says_what_to_try(
-    url: str, words: str, tls: tuple[RedisServer, int, Path], connect: Connect
-) -> None:
-    server, port, _ = tls
-    client = connect(url.format(tls=port, plain=server.port), ttl=30, socket_timeout=0.5)
-    with pytest.raises(fencedlock.BackendError, match=words) as caught:
-        client.RLock("x").acquire(False)
-    assert "password" not in str(caught.value)

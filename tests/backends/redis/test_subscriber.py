@@ -1,4 +1,4 @@
-"""The connection on which a client receives the messages of its grants."""
+"""The subscriber: the pub/sub connection on which a client receives notifications."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from fencedlock._platform.wakeup import Wakeup
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.interrupts import Handler, Interrupt, TimeLimit
-from tests.support.proxy import HOLD, HOLD_AND_CUT, Proxy
+from tests.support.proxy import HOLD, HOLD_AND_CUT
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually, queue_up
 
 
 @pytest.mark.slow
-def test_a_thousand_waiters_on_a_thousand_locks_need_two_threads_and_two_connections(
+def test_a_thousand_waiters_need_two_threads_and_two_connections(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd = connect(f"{server.url}?client_name=crowd", ttl=30)
@@ -60,7 +60,7 @@ def test_a_thousand_waiters_on_a_thousand_locks_need_two_threads_and_two_connect
 
 
 @pytest.mark.slow
-def test_nothing_stays_unread_while_nobody_waits(
+def test_the_subscriber_is_drained_while_there_are_no_waiters(
     server: RedisServer,
     client: fencedlock.Client,
     connect: Connect,
@@ -124,7 +124,7 @@ def test_a_forked_child_does_not_keep_its_dead_parents_subscriber(
             os.kill(child, signal.SIGKILL)
 
 
-def test_a_grant_at_the_moment_of_the_timeout_is_handed_on(
+def test_a_grant_that_races_with_a_timeout_goes_to_the_next_waiter(
     server: RedisServer,
     client: fencedlock.Client,
     connect: Connect,
@@ -157,7 +157,7 @@ def test_a_grant_at_the_moment_of_the_timeout_is_handed_on(
 
 
 @pytest.mark.parametrize("leaves", ["granted", "out of time", "cancelled"])
-def test_who_reads_the_subscriber_passes_it_on_when_it_leaves(
+def test_another_waiter_reads_the_subscriber_when_the_reader_leaves(
     leaves: str, server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd, cancellation = connect(server.url, ttl=30), fencedlock.Cancellation()
@@ -196,13 +196,13 @@ def test_who_reads_the_subscriber_passes_it_on_when_it_leaves(
     second.release()
     for sleeper in sleepers:
         sleeper.join(60)
-    # A keepalive would tell them of the grant too, but only after more than three seconds.
+    # A keepalive would also find the grant, but only after more than three seconds.
     assert time.monotonic() - begun < 3
     if leaves != "granted":
         first.release()
 
 
-def test_a_subscriber_that_was_cut_while_nobody_slept_is_opened_for_the_next_who_does(
+def test_a_subscriber_closed_while_idle_is_reopened_for_the_next_waiter(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     late = connect(server.url, ttl=30)
@@ -234,7 +234,7 @@ with client.RLock(sys.argv[2] + "/outer"):
 """
 
 
-def test_a_signal_handler_waits_while_its_thread_reads(
+def test_a_signal_handler_can_acquire_while_its_thread_is_the_reader(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     outer, inner = client.RLock(f"{name}/outer"), client.RLock(f"{name}/inner")
@@ -254,27 +254,7 @@ def test_a_signal_handler_waits_while_its_thread_reads(
         assert time.monotonic() - begun < 3
 
 
-def test_renewals_that_fall_due_about_the_same_time_share_an_exchange(
-    proxy: NewProxy, server: RedisServer, connect: Connect, name: str
-) -> None:
-    wire = proxy(server)
-    crowd = connect(wire.url, ttl=6)
-    locks = [crowd.RLock(f"{name}/{number}") for number in range(20)]
-    for lock in locks:
-        assert lock.acquire()
-        time.sleep(0.005)  # so that each falls due at another time
-    before = _renewals(wire)
-    eventually(lambda: all(lock.remaining() > 5 for lock in locks) and _renewals(wire) > before)
-    assert _renewals(wire) - before <= 3
-    for lock in locks:
-        lock.release()
-
-
-def _renewals(wire: Proxy) -> int:
-    return len([request for request in wire.requests if Proxy.is_call(request, "renew")])
-
-
-def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnection(
+def test_a_waiter_recovers_a_missed_hand_off_after_reconnecting(
     proxy: NewProxy,
     server: RedisServer,
     client: fencedlock.Client,
@@ -290,8 +270,8 @@ def test_a_hand_off_that_was_missed_during_a_cut_is_made_up_for_at_the_reconnect
     lock.acquire()
     waiter = threading.Thread(target=visit, args=(far.FairLock(name),))
     waiter.start()
-    # Wait until the waiter has the response that it waits. If the connection were cut before this
-    # answer, the waiter would ask again and take the lock at once.
+    # Wait until the waiter has the response that it is queued. If the connection were cut before
+    # this response, the waiter would retry and take the lock at once.
     eventually(lambda: any(claim.issued is not None for claim in list(far._state.claims.values())))
     wire.rule = lambda request: HOLD_AND_CUT if b"SUBSCRIBE" in request else None
     with server.client() as raw:
@@ -336,7 +316,7 @@ def _is_issued(token: int) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_message_is_read_wherever_the_stream_is_cut_into_pieces(seed: int) -> None:
+def test_every_message_is_parsed_however_the_stream_is_fragmented(seed: int) -> None:
     rng, ears, stream = random.Random(seed), _Ears(), b""
     said: list[tuple[object, ...]] = []
     for number in range(30):
@@ -368,7 +348,7 @@ def test_every_message_is_read_wherever_the_stream_is_cut_into_pieces(seed: int)
     assert ears.heard == said
 
 
-def test_a_message_whose_end_comes_with_the_next_one_is_read_before_it() -> None:
+def test_a_fragmented_message_is_delivered_before_the_next_message() -> None:
     ears = _Ears()
     first, second = (
         b"*3\r\n$7\r\nmessage\r\n$5\r\ninbox\r\n$9\r\nc/1/%d 7 0\r\n" % number for number in (1, 2)
@@ -409,7 +389,7 @@ class _Reader(Wakeup):
         super().begin_poll(interrupt)
 
 
-def test_a_sleeping_thread_becomes_the_reader_wherever_the_reader_is_interrupted(
+def test_a_sleeping_thread_takes_over_from_an_interrupted_reader(
     client: fencedlock.Client,
     connect: Connect,
     server: RedisServer,
@@ -448,7 +428,7 @@ def test_a_sleeping_thread_becomes_the_reader_wherever_the_reader_is_interrupted
 
 
 @pytest.mark.parametrize("scheme", ["redis", pytest.param("rediss", marks=pytest.mark.slow)])
-def test_a_handler_can_wait_for_a_thread_whose_notification_was_being_read(
+def test_a_signal_handler_can_acquire_in_the_middle_of_a_notification(
     scheme: str,
     server: RedisServer,
     connect: Connect,

@@ -1,6 +1,6 @@
-"""The highest tokens that a client has seen.
+"""``Floors``: the highest tokens that a client has seen.
 
-There is one number for all locks, and one for each lock that was lifted above the server's clock.
+There is one floor for all locks, and one for each lock whose token is ahead of the server's clock.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ HERE_US = 20_000_000
 """The same time as ``NOW_US``, by this process's clock."""
 
 
-def test_tokens_of_the_server_s_clock_hold_for_all_locks() -> None:
+def test_a_token_from_the_server_clock_raises_the_floor_of_all_locks() -> None:
     floors = Floors()
     floors.saw("a", NOW_US, NOW_US, HERE_US)
     floors.saw("b", NOW_US - 5, NOW_US, HERE_US)
@@ -23,7 +23,7 @@ def test_tokens_of_the_server_s_clock_hold_for_all_locks() -> None:
     )
 
 
-def test_a_lifted_lock_lifts_no_other() -> None:
+def test_a_token_ahead_of_the_clock_raises_only_its_own_locks_floor() -> None:
     floors = Floors()
     floors.saw("a", 2**52, NOW_US, HERE_US)
     floors.saw("b", NOW_US, NOW_US, HERE_US)
@@ -32,9 +32,7 @@ def test_a_lifted_lock_lifts_no_other() -> None:
     assert floors.of("a", HERE_US) == 2**52
 
 
-def test_the_floor_of_a_lifted_lock_goes_on_with_the_clock_here_whatever_a_servers_clock_says() -> (
-    None
-):
+def test_a_raised_floor_advances_with_the_local_clock() -> None:
     floors = Floors()
     floors.saw("a", NOW_US + 10**9, NOW_US, HERE_US)
     assert floors.of("a", HERE_US + 7) == NOW_US + 10**9 + 7

@@ -1,4 +1,4 @@
-"""Tokens rise even if a Redis server loses its memory."""
+"""Fencing tokens keep increasing after a Redis server loses its data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from tests.support.fixture_types import Connect, NewRedis
 from tests.support.servers import RedisServer
 
 
-def test_tokens_rise_through_flushall_and_restart(own_server: NewRedis, connect: Connect) -> None:
+def test_tokens_increase_across_flushall_and_restart(
+    own_server: NewRedis, connect: Connect
+) -> None:
     server = own_server()
     client, stranger = connect(server.url), connect(server.url)
     lock = client.RLock("x")
@@ -56,10 +58,10 @@ def test_tokens_do_not_fall_below_what_the_client_has_seen(
 
 
 @pytest.mark.parametrize("bound", ["ahead_us", "min_ahead_us"])
-def test_a_new_connection_raises_the_floor_to_no_more_than_the_server_s_clock(
+def test_reconnecting_raises_the_floor_only_to_the_server_clock(
     bound: str, server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    """A bound is too high after a first answer that took long, or after the clock was set back."""
+    """A bound is too high after a slow first response, or after the clock was set back."""
     with client.RLock(name):
         pass
     backend: Any = client._state.backend

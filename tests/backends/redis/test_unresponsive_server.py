@@ -1,6 +1,6 @@
-"""A Redis server that goes silent, or a network that does.
+"""Timeouts and reconnection when a Redis server or the network stops responding.
 
-This may happen to an idle connection, to one that is being opened, and during a request.
+This may happen while a connection is idle, while it is being opened, and during a request.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
 SOON_SECONDS = 1.5
-"""A time that is enough for a leash and a reconnection on a busy machine, in seconds.
+"""Enough time to detect a dead connection and reconnect on a busy machine, in seconds.
 
-It is shorter than all time limits in this file.
+It is shorter than all timeouts in this file.
 """
 
 
@@ -35,7 +35,7 @@ def wire(server: RedisServer, proxy: NewProxy) -> Proxy:
 
 @pytest.fixture
 def rested(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes connections count as idle for a long time at once."""
+    """Makes every idle connection count as stale immediately."""
     monkeypatch.setattr("fencedlock._backends.redis.connections.STALE_SECONDS", 0.0, raising=False)
 
 
@@ -55,7 +55,7 @@ CALLS_OF_A_FREE_LOCK: dict[str, Callable[[fencedlock.Client, fencedlock.RLock], 
 
 @pytest.mark.usefixtures("rested")
 @pytest.mark.parametrize("call", CALLS_OF_A_FREE_LOCK)
-def test_a_call_survives_that_its_idle_connection_was_forgotten(
+def test_a_call_recovers_from_a_half_open_idle_connection(
     call: str, connect: Connect, wire: Proxy, name: str
 ) -> None:
     client = connect(wire.url, ttl=30)
@@ -71,7 +71,7 @@ def test_a_call_survives_that_its_idle_connection_was_forgotten(
 
 
 @pytest.mark.usefixtures("rested")
-def test_a_hold_survives_that_idle_connections_were_forgotten(
+def test_a_hold_survives_half_open_idle_connections(
     connect: Connect, client: fencedlock.Client, wire: Proxy, name: str
 ) -> None:
     lock = connect(wire.url, ttl=30).RLock(name)
@@ -95,7 +95,7 @@ def test_a_hold_survives_that_idle_connections_were_forgotten(
 
 
 @pytest.mark.usefixtures("rested")
-def test_a_renewal_survives_that_its_idle_connection_was_forgotten(
+def test_a_renewal_recovers_from_a_half_open_idle_connection(
     connect: Connect, wire: Proxy, name: str
 ) -> None:
     remote = connect(wire.url, ttl=3)
@@ -116,7 +116,7 @@ def test_a_renewal_survives_that_its_idle_connection_was_forgotten(
 
 
 @pytest.mark.parametrize("fate", [LOSE, HOLD_AND_CUT])
-def test_waiters_get_the_lock_where_nobody_can_subscribe(
+def test_a_waiter_gets_the_lock_if_subscribe_has_no_response(
     fate: str,
     client: fencedlock.Client,
     connect: Connect,
@@ -133,7 +133,7 @@ def test_waiters_get_the_lock_where_nobody_can_subscribe(
     holder.release()
     begun = time.monotonic()
     assert waiter.answer() is True
-    # A waiter asks every half second, and for the first time after a second at most.
+    # A waiter polls every half second, starting after a second at most.
     assert time.monotonic() - begun < 2.5
     begun = time.monotonic()
     assert second.ask("acquire", name, timeout=0.5) is False
@@ -141,7 +141,7 @@ def test_waiters_get_the_lock_where_nobody_can_subscribe(
     waiter.ask("release", name)
 
 
-def test_one_half_open_connection_costs_no_other_lock_its_short_lease(
+def test_a_stalled_renewal_does_not_expire_another_locks_short_lease(
     connect: Connect, wire: Proxy, name: str
 ) -> None:
     # The short lease would not outlast one request with the full timeout.
@@ -173,7 +173,7 @@ def test_one_half_open_connection_costs_no_other_lock_its_short_lease(
 
 
 class _Silences:
-    """Ways in which a server may be silent. Each method returns the URL to use."""
+    """Ways in which a server may fail to respond. Each method returns the URL to use."""
 
     def __init__(self, wire: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
         self.wire = wire
@@ -202,7 +202,7 @@ class _Silences:
         return self.wire.url
 
     def requests_after_a_slow_connection(self) -> str:
-        """Connecting takes most of the caller's time limit."""
+        """Connecting takes most of the caller's timeout."""
 
         def rule(request: bytes) -> str | None:
             if b"SETNAME" in request:
@@ -213,7 +213,7 @@ class _Silences:
         return f"{self.wire.url}?client_name=slow"
 
     def requests_after_the_script_was_unknown(self) -> str:
-        """The request is asked again with the script's text, and gets no response then."""
+        """The request is retried with the script's text, and the retry gets no response."""
 
         def rule(request: bytes) -> str | bytes | None:
             if b"EVALSHA" in request:
@@ -250,7 +250,7 @@ def silences(wire: Proxy, monkeypatch: pytest.MonkeyPatch) -> Iterator[_Silences
 
 @pytest.mark.slow
 @pytest.mark.parametrize("silent", SILENCES)
-def test_no_call_outlasts_its_callers_limit(
+def test_calls_respect_their_timeout_if_the_server_is_unresponsive(
     silent: str, silences: _Silences, connect: Connect, name: str
 ) -> None:
     client = connect(getattr(silences, silent)(), ttl=30, socket_timeout=1.2)
@@ -274,7 +274,7 @@ def test_no_call_outlasts_its_callers_limit(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fate", [LOSE, HOLD_AND_CUT])
-def test_a_new_connection_that_fails_costs_no_short_lease(
+def test_a_short_lease_survives_a_failed_reconnection(
     fate: str, connect: Connect, wire: Proxy, name: str
 ) -> None:
     """All open connections are cut, and the first new one fails while it is being opened.
@@ -295,7 +295,7 @@ def test_a_new_connection_that_fails_costs_no_short_lease(
             lock.ensure_held()
 
 
-def test_a_new_connection_that_is_cut_costs_a_caller_little_time(
+def test_acquire_retries_promptly_if_a_new_connection_breaks(
     connect: Connect, wire: Proxy, name: str
 ) -> None:
     failures = iter((HOLD_AND_CUT, HOLD_AND_CUT))
@@ -307,7 +307,7 @@ def test_a_new_connection_that_is_cut_costs_a_caller_little_time(
     lock.release()
 
 
-def test_subscribing_is_part_of_the_time_that_a_caller_has(
+def test_subscribing_counts_towards_the_acquire_timeout(
     client: fencedlock.Client, connect: Connect, wire: Proxy, name: str
 ) -> None:
     """The server goes silent after its first response, which says that the lock is held."""

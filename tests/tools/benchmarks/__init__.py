@@ -1,3 +1,4 @@
-"""Benchmarks. They compare speeds with those of peers and of the bare wire in the same run, because
-absolute times mean little on a shared machine.
+"""Benchmarks that compare fencedlock with other lock libraries and with raw sockets.
+
+All are measured in the same run, because absolute times mean little on a shared machine.
 """

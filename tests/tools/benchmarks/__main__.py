@@ -349,7 +349,7 @@ def main() -> None:
     names = [*PARTS, *postgresql.PARTS]
     parser = argparse.ArgumentParser(
         prog="python -m tests.tools.benchmarks",
-        description="Compare speed with peers and the bare wire.",
+        description="Compare speed with other lock libraries and raw sockets.",
     )
     parser.add_argument(
         "parts", nargs="*", metavar="PART", help=f"some of {', '.join(names)} (default: all)"
@@ -358,7 +358,7 @@ def main() -> None:
         "--rounds",
         type=int,
         default=5,
-        help="interleaved rounds; medians are told, with their spread (default: %(default)s)",
+        help="interleaved rounds; reports the median and the spread (default: %(default)s)",
     )
     parser.add_argument(
         "--seconds",
@@ -380,7 +380,7 @@ def main() -> None:
         help="waiting tasks of postgresql-crowds (default: %(default)s)",
     )
     parser.add_argument(
-        "--report", type=Path, help="a folder for the tables (CSV) and pictures (SVG)"
+        "--report", type=Path, help="a folder for the tables (CSV) and charts (SVG)"
     )
     options = parser.parse_args()
     unknown = set(options.parts) - set(names)

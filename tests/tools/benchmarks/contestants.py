@@ -1,6 +1,6 @@
-"""The locks that are compared. Each function makes a lock of the given name.
+"""The locks that are compared. Each function creates a lock with the given name.
 
-Peers are imported where they are used, so that each process imports only the one that it runs.
+Other libraries are imported lazily, so that each process imports only the library that it runs.
 """
 
 from __future__ import annotations

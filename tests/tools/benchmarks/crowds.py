@@ -1,7 +1,7 @@
-"""Measures crowds of waiters, holders and names.
+"""Measures large numbers of waiters, holders and lock names.
 
-Each workload is a process of ``crowd_worker.py`` on a server of its own. CPU is that of the clients
-and the server together, for each critical section.
+Each workload is a ``crowd_worker.py`` process with its own server. CPU time is the sum of the
+clients and the server, per critical section.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """A faithful port of the mutex of etcd's Go client (client/v3/concurrency), for comparison.
 
-It works in the same way. A session keeps a lease. The key consists of the prefix and the lease. One
-transaction makes the key, or reads it, and reads the owner, which is the key with the lowest
-``create_revision``. A session that is not the owner looks for the last key before its own, watches
-that key from the revision of the answer until it is deleted, and looks again. Unlocking deletes the
-key by its name. All watches of a process share one stream.
+A session keeps a lease alive. The key consists of the prefix and the lease. One transaction creates
+or reads the key, and reads the owner, which is the key with the lowest ``create_revision``. A
+session that is not the owner finds the last key before its own, watches that key from the revision
+of the response until it is deleted, and checks again. Unlocking deletes the key by its name. All
+watches of a process share one stream.
 """
 
 from __future__ import annotations

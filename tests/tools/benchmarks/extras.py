@@ -1,4 +1,4 @@
-"""Measures what is built on locks: permits, readers, statistics, memory://, marks and ``run``."""
+"""Measures semaphores, readers, statistics, memory://, pytest markers and ``fencedlock run``."""
 
 from __future__ import annotations
 

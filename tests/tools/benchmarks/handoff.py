@@ -1,6 +1,4 @@
-"""Measures hand-offs among contenders for one lock, and messages between two raw sockets that play
-ping-pong over pub/sub.
-"""
+"""Measures hand-offs of a contended lock, and pub/sub ping-pong between two raw sockets."""
 
 from __future__ import annotations
 

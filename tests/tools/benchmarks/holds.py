@@ -1,6 +1,4 @@
-"""Measures a client that holds many locks at once: what their renewal costs the client and the
-server, and how much memory they need.
-"""
+"""Measures a client that holds many locks: renewal load on client and server, and memory use."""
 
 from __future__ import annotations
 

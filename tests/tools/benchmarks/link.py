@@ -1,11 +1,11 @@
-"""Measures locks over a network that takes time.
+"""Measures locks over a network with latency.
 
-A process of its own holds each packet back for half a round trip. It never sleeps, because the
-system wakes nobody as exactly as that, and has a CPU for itself.
+A separate process delays each packet by half a round trip. It busy-waits on its own CPU, because
+sleeping is not precise enough.
 
-The servers share the other CPU with the client, and servers of a quorum would wait for each other
-there. At the end of a real network they do not. So a response arrives one round trip after its
-request, and what the server took for it is a part of that.
+The servers share the other CPU with the client, so the servers of a quorum would delay each other,
+unlike on a real network. To compensate, a response arrives one round trip after its request,
+including the server's processing time.
 """
 
 from __future__ import annotations

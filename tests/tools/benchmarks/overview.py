@@ -1,4 +1,4 @@
-"""Compares all lock servers, and the best-known other locks for each, in turns in one run.
+"""Compares all lock servers, and the best-known other locks for each, interleaved in one run.
 
 The table and the three charts at the top of ``docs/speed.rst`` come from here. Redis and etcd keep
 their data in memory. PostgreSQL has its default settings, so a durable grant waits for the disk.

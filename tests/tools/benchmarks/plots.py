@@ -1,4 +1,4 @@
-"""Draws the figures of the tables as SVG pictures."""
+"""Draws the benchmark tables as SVG charts."""
 
 from __future__ import annotations
 

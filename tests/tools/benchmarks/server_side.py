@@ -1,5 +1,6 @@
-"""Measures what the server does for each operation, and how that grows. The figures are the
-commands inside the script and the microseconds, as the server itself counts them.
+"""Measures the server's work per operation, and how that work scales.
+
+The figures are the commands inside the script and the microseconds, as reported by the server.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Measures what a process pays for its first lock."""
+"""Measures the startup cost of a process's first lock."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Measures locks for tasks: on a free lock, handed over between processes, on many locks at once,
-and on one lock that many tasks of a loop wait for.
+"""Measures asyncio locks.
+
+The workloads are a free lock, hand-offs between processes, many locks at once, and one lock that
+many tasks of an event loop wait for.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 It uses only the public API and imports nothing from ``tests``, so any checkout will do. It prints
 where its ``fencedlock`` comes from. For each number of seconds that it reads, it then runs its
-workload for that long, and prints what that has cost.
+workload for that long, and prints the measurements.
 """
 
 from __future__ import annotations

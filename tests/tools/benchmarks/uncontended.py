@@ -1,5 +1,6 @@
-"""Measures single operations without contention: on a free lock, nested, and on a lock that another
-holds. Server and client are pinned to one CPU, and the contestants alternate in small blocks.
+"""Measures single operations without contention: on a free lock, nested, and on a busy lock.
+
+Server and client are pinned to one CPU, and the contestants alternate in small blocks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Measures many claims that wait for one lock: how long a hand-off takes among few and among many
-of them, and what the waiting costs.
-"""
+"""Measures how hand-off time and the overhead of waiting grow with the number of waiters."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Fault injection: runs clients on real servers under faults, and checks the recorded history."""

@@ -1,6 +1,4 @@
-"""Let nemeses loose on real servers, each alone and all together, and judge what the contenders
-wrote down.
-"""
+"""Inject faults (nemeses) into real servers, singly and combined, and check the history."""
 
 from __future__ import annotations
 
@@ -51,7 +49,7 @@ def main() -> int:
         "--seconds",
         type=float,
         default=60.0,
-        help="time for each target, without the starts and ends of runs (default: %(default)s)",
+        help="seconds per target, excluding setup and teardown (default: %(default)s)",
     )
     parser.add_argument(
         "--seed", type=int, default=1, help="seed of all random choices (default: %(default)s)"
@@ -60,7 +58,7 @@ def main() -> int:
         "--nemeses",
         default="",
         metavar="A,B",
-        help="make one run with these, or with 'all', instead of each alone and all together",
+        help="inject these faults, or 'all', in one run (default: each singly, then all combined)",
     )
     parser.add_argument(
         "--report",
@@ -79,11 +77,11 @@ def main() -> int:
         action="store_true",
         help="compare each step of a Redis server with tests/tools/models (slows the server down)",
     )
-    parser.add_argument("--threads", type=int, default=2, help="threads, and tasks, of a process")
+    parser.add_argument("--threads", type=int, default=2, help="threads and tasks per process")
     parser.add_argument(
-        "--shared-locks", action="store_true", help="semaphores, readers and leaders"
+        "--shared-locks", action="store_true", help="use semaphores, RWLocks and elections"
     )
-    parser.add_argument("--crowded", action="store_true", help="treat a few waiters as a crowd")
+    parser.add_argument("--crowded", action="store_true", help="limit local queues to one member")
     parser.add_argument(
         "--slow-links",
         action="store_true",

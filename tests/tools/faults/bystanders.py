@@ -1,7 +1,7 @@
-"""A client of PostgreSQL that suffers only from one fault of the servers.
+"""Bystanders: PostgreSQL clients that are affected by only one server fault.
 
-Contenders also suffer from broken networks and processes, which excuse lost locks, long waits and
-abandoned sessions. Nothing excuses those of a bystander, so the rules can be strict about them.
+Contenders are also affected by network and process faults, which excuse lost locks, long waits and
+abandoned sessions. A bystander has no such excuses, so the rules can check it strictly.
 """
 
 from __future__ import annotations

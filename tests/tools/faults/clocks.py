@@ -1,5 +1,6 @@
-"""Wall clocks of servers that a test can set. They use libfaketime, under which Python's own
-sleeping does not work.
+"""Lets a test set the wall clock of a server.
+
+This uses libfaketime, under which Python's own sleep functions do not work.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Makes a few contenders take the paths that the library has for crowds: ``--crowded``."""
+"""``--crowded``: makes a few contenders use the library's code paths for many waiters."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""The history of a run. Each process writes a line for each event that it sees, with the time by
-the clock that all processes of this host share.
+"""Records and loads the history of a run.
+
+Each process logs one line per event, with a timestamp from a clock that the whole host shares.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Network namespaces, in which processes of this machine have the network of another host."""
+"""Network namespaces that make local processes appear to run on another host."""
 
 from __future__ import annotations
 

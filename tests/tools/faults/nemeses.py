@@ -1,9 +1,8 @@
-"""Nemeses for any kind of server. They break the server's process, the network, or the processes of
-the clients.
+"""Nemeses (faults) for any kind of server: they break the server, the network or the clients.
 
-The deed of a nemesis is a generator. It first yields the names of the processes that will suffer.
-Then it does the damage and yields again. At last it heals the damage, whatever has happened in
-between. Nemeses for certain kinds of servers are in :mod:`tests.tools.faults.targets`.
+The ``deed`` of a nemesis is a generator. It first yields the names of the affected processes. Then
+it injects the fault and yields again. Finally it undoes the fault, whatever has happened in
+between. Server-specific nemeses are in :mod:`tests.tools.faults.targets`.
 """
 
 from __future__ import annotations

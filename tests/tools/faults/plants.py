@@ -1,6 +1,4 @@
-"""Bugs that are planted into a contender's copy of the library, or of the stores, to show that the
-rules find them.
-"""
+"""Bugs to plant in a contender's library or stores, to show that the rules detect them."""
 
 from __future__ import annotations
 

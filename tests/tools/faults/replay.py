@@ -1,7 +1,7 @@
-"""Replays what a real server does as a path through the protocol model in ``tests/tools/models``.
+"""Replays the steps of a real Redis server against the protocol model in ``tests/tools/models``.
 
-``MONITOR`` tells each call of a script, and each command that the script carries out. So the state
-of every lock is known before and after each step, and the model has to make the same step.
+``MONITOR`` reports each script call, and each command that the script executes. So the state of
+every lock is known before and after each step, and the model has to make the same step.
 """
 
 from __future__ import annotations

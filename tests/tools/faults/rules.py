@@ -1,4 +1,4 @@
-"""The promises of the library. Each is a rule over the history of a run, in O(n log n)."""
+"""The history checker: each guarantee is a rule that checks a run's history in O(n log n)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""One run: it starts servers, contenders in processes, nemeses and a witness, and judges what they
-wrote down.
-"""
+"""One run: starts servers, contenders, nemeses and a witness, and checks the recorded history."""
 
 from __future__ import annotations
 

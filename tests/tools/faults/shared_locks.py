@@ -1,7 +1,7 @@
-"""What a contender does with --shared-locks: semaphores, RWLocks, elections and MultiLocks.
+"""The ``--shared-locks`` workload: semaphores, RWLocks, elections and MultiLocks.
 
-``Contender.visit_shared_lock`` takes and releases them, and ``rules.shared_locks`` judges the
-notes.
+``Contender.visit_shared_lock`` acquires and releases them, and ``rules.shared_locks`` checks the
+recorded events.
 """
 
 from __future__ import annotations

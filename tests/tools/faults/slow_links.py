@@ -1,4 +1,4 @@
-"""What a run does with --slow-links: the servers are far away, and an operator breaks locks.
+"""``--slow-links``: adds network latency, and an operator who force-releases locks.
 
 Neither is recorded as a fault, because a fault excuses everything that happens near it. A slow link
 excuses nothing, and a forced release excuses only the loss of the hold that it has ended.

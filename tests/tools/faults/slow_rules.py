@@ -1,6 +1,6 @@
-"""The rules once more, defined as plainly as possible, however long that takes.
+"""Simple but slow reference implementations of the rules.
 
-``test_history_checker.py`` compares each rule with its slow definition.
+``test_history_checker.py`` compares the rules with these implementations.
 """
 
 from __future__ import annotations

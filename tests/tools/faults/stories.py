@@ -1,4 +1,4 @@
-"""Invented histories, told event by event, for the tests of the rules."""
+"""Builds synthetic histories, event by event, for the tests of the rules."""
 
 from __future__ import annotations
 

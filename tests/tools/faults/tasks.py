@@ -1,4 +1,4 @@
-"""Tasks as contenders: locks of fencedlock.asyncio, which a thread uses like blocking ones.
+"""Tasks as contenders: wraps the locks of ``fencedlock.asyncio`` in a blocking interface.
 
 Each contender has a task of its own, which owns what it acquires. The tasks of a process share one
 event loop, in a thread of its own.

@@ -1,8 +1,7 @@
-"""Links between a process and a server. They break in the ways in which networks do.
+"""Links between a process and a server that can inject network faults.
 
-A link passes bytes on without regard to their meaning, so it works with any server. Tests of single
-packets use :mod:`tests.support.proxy` and :mod:`tests.support.etcd_proxy`, which know requests and
-replies.
+A link forwards bytes without parsing them, so it works with any server. Tests of single packets use
+:mod:`tests.support.proxy` and :mod:`tests.support.etcd_proxy`, which parse requests and responses.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""A process of contenders. These are threads, and tasks of an event loop, that take locks, nest,
-renew and write behind a fence, and write down what they see.
+"""A process that runs contenders.
 
-``python -m tests.tools.faults.worker`` reads a line of JSON with its settings from standard input.
-After that it reads orders, one on each line: ``fork``, ``fork-in-c``, ``interrupt`` with the
-seconds for which signal handlers raise in the main thread, and ``clock`` with the seconds by which
-its wall clock is ahead from now on. The process ends at the end of the input.
+Contenders are threads and asyncio tasks that acquire, reenter and renew locks, make fenced writes,
+and log the results.
+
+``python -m tests.tools.faults.worker`` reads its settings from standard input as one line of JSON.
+Then it reads one command per line: ``fork``, ``fork-in-c``, ``interrupt`` with the seconds for
+which signal handlers raise in the main thread, and ``clock`` with the new offset of its wall clock
+in seconds. The process exits at the end of the input.
 """
 
 from __future__ import annotations

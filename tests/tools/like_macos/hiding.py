@@ -1,6 +1,6 @@
-"""Hides from one Python process what Linux has and macOS lacks.
+"""Hides the Linux features that macOS lacks from one Python process.
 
-Functions and constants are removed for everybody. ``sys.platform`` and ``/proc`` change only for
+Functions and constants are removed globally. ``sys.platform`` and ``/proc`` change only for
 the package and its tests, because other packages, such as psutil, were built for Linux.
 """
 

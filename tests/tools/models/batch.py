@@ -1,7 +1,7 @@
 """A model of a local queue whose threads pass a lock to each other. See ``local_queues.py``.
 
-The server is what ``redis_lock.py`` has shown it to be: it grants the lock to one claim at a time.
-Its clock stands still, which is the worst case for tokens. Thread 0 is that of another process.
+The server grants the lock to one claim at a time, as ``redis_lock.py`` verifies.
+Its clock stands still, which is the worst case for tokens. Thread 0 belongs to another process.
 Thread 1 is the main thread, in which a signal handler may acquire the same lock.
 
 Each contender makes one claim. If the claim is closed, the other contenders stand in for the claim

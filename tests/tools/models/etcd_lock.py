@@ -1,7 +1,7 @@
-"""A model of the queue of a lock on etcd, and a search through all that can happen to it.
+"""A model of a lock's queue on etcd, for an exhaustive state search.
 
 ``python -m tests.tools.models.etcd_lock`` tries every order of events for two contenders. With
-``--without RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
+``--without RULE`` one rule of the protocol is disabled, and the shortest failing trace is shown.
 The first step chooses the kind of lock, and what each contender requests.
 
 A contender builds each transaction from the response to the previous one, and anything may happen

@@ -1,10 +1,10 @@
-"""A model of a lock at three servers, and a search through all that can happen to it.
+"""A model of a lock on a quorum of three servers, for an exhaustive state search.
 
 ``python -m tests.tools.models.quorum_lock`` tries every order of events for two contenders. With
-``--without RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
+``--without RULE`` one rule of the protocol is disabled, and the shortest failing trace is shown.
 
-What one server does, and what late packets do to it, is modelled in ``redis_lock.py``.
-So a server answers at once here, unless a claim is given up: that packet may arrive at any time.
+``redis_lock.py`` models a single server, including the effects of delayed packets.
+So a server responds at once here. Only the withdrawal of a claim may arrive at any time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A model of the lock on Redis, and a search through all that can happen to it.
+"""A model of a lock on Redis, for an exhaustive state search.
 
 ``python -m tests.tools.models.redis_lock`` tries every order of events for two contenders. With
-``--without RULE`` one rule of the protocol is missing, and the shortest way to the damage is told.
+``--without RULE`` one rule of the protocol is disabled, and the shortest failing trace is shown.
 
 The first half of this file is the server: what each script does to a lock. The simulation compares
 the library's scripts with these functions (``tests/simulation/``). The second half is what

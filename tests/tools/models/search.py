@@ -1,4 +1,4 @@
-"""Goes through all states of a model, and tells the shortest way to a broken promise."""
+"""Searches all states of a model, and reports the shortest trace that violates a guarantee."""
 
 from __future__ import annotations
 
@@ -74,13 +74,13 @@ def model_of(
     kind: type[Model], rules: Mapping[str, str], faults: Sequence[str], arguments: Sequence[str]
 ) -> tuple[Model, int]:
     """Return the model that the arguments of a command ask for, and how many states to see."""
-    parser = argparse.ArgumentParser(description="Search through all that can happen to a lock.")
+    parser = argparse.ArgumentParser(description="Search all states of a protocol model.")
     parser.add_argument("--contenders", type=int, default=2)
-    parser.add_argument("--without", choices=rules, default="", help="a rule that is missing")
+    parser.add_argument("--without", choices=rules, default="", help="a protocol rule to disable")
     parser.add_argument(
         "--faults",
         default=",".join(faults[:3]),
-        help=f"what may happen besides slowness: {', '.join(faults)} (default: the first three)",
+        help=f"faults in addition to delays: {', '.join(faults)} (default: the first three)",
     )
     parser.add_argument("--most-states", type=int, default=3_000_000)
     options = parser.parse_args(arguments)

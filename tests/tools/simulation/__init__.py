@@ -1,0 +1,1 @@
+"""Deterministic simulation: runs the library on simulated servers, networks and clocks."""

@@ -1,7 +1,7 @@
-"""Run many simulations, each decided by its seed, and judge what their contenders saw.
+"""Run many deterministic simulations, one per seed, and check their histories.
 
-``python -m tests.tools.simulation redis`` draws a first seed and says it. A run that breaks a rule
-is made as small as can be, and the command is printed that repeats it.
+``python -m tests.tools.simulation redis`` picks a random first seed and prints it. If a run
+violates a rule, the tool minimizes the run and prints the command that reproduces it.
 """
 
 from __future__ import annotations
@@ -144,27 +144,27 @@ def _options() -> argparse.Namespace:
     parser.add_argument("system", choices=SYSTEMS, help="the kind of server")
     parser.add_argument("--seed", type=int, help="the first seed; a random one by default")
     parser.add_argument("--runs", type=int, help="the number of seeds")
-    parser.add_argument("--minutes", type=float, default=float("inf"), help="no longer than that")
+    parser.add_argument("--minutes", type=float, default=float("inf"), help="the total time limit")
     parser.add_argument("--seconds", type=float, help="the length of a run")
     parser.add_argument("--lease", type=float, help="the length of a lease in seconds")
     parser.add_argument(
         "--nemeses",
         type=lambda text: tuple(name for name in text.split(",") if name),
         metavar="A,B",
-        help="in place of those that the seed draws",
+        help="the faults to inject (default: chosen by the seed)",
     )
     parser.add_argument("--plant", default="", help="a bug to plant into the library")
     parser.add_argument(
         "--model", action="store_true", help="compare Redis with tests/tools/models"
     )
-    parser.add_argument("--first", action="store_true", help="end with the first violation")
+    parser.add_argument("--first", action="store_true", help="stop at the first violation")
     parser.add_argument("--digests", action="store_true", help="print a digest of each history")
     parser.add_argument("--history", type=Path, help="a file for the last history")
     parser.add_argument("--threads", type=int, default=2, help="the threads of each process")
     parser.add_argument(
-        "--shared-locks", action="store_true", help="semaphores, readers and leaders"
+        "--shared-locks", action="store_true", help="use semaphores, RWLocks and elections"
     )
-    parser.add_argument("--crowded", action="store_true", help="treat a few waiters as a crowd")
+    parser.add_argument("--crowded", action="store_true", help="limit local queues to one member")
     options = parser.parse_args()
     if options.crowded:
         crowds.lower_thresholds()

@@ -1,4 +1,4 @@
-"""What has happened on a simulated server that its model in ``tests/tools/models`` can't do."""
+"""Records the steps of a simulated server that differ from its model in ``tests/tools/models``."""
 
 from __future__ import annotations
 

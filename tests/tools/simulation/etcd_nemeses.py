@@ -1,4 +1,4 @@
-"""What goes wrong with a simulated etcd cluster, and with its clients."""
+"""Nemeses (faults) for a simulated etcd cluster and its clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A simulated etcd cluster, and the gRPC by which the library's own connections reach it."""
+"""A simulated etcd cluster, and a simulated gRPC layer for the library's real connection code."""
 
 from __future__ import annotations
 

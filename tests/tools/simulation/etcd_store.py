@@ -1,6 +1,6 @@
 """The part of an etcd cluster that the library uses: keys with revisions, transactions, leases.
 
-It takes and gives the messages of etcd's API. It is compared with a real server, request by
+It accepts and returns messages of etcd's API. It is compared with a real server, request by
 request, in ``test_etcd_store.py``.
 """
 

@@ -1,6 +1,7 @@
-"""What goes wrong in a simulated world, whatever server it has.
+"""Nemeses (faults) for any kind of simulated server.
 
-A deed does the damage at once. It returns who will suffer, and what heals it.
+The ``deed`` of a nemesis injects the fault at once. It returns the affected processes, and a
+function that undoes the fault.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the library takes from the system, in the simulated world: locks, queues, threads, time."""
+"""Simulated locks, queues, threads and time, which replace those of the standard library."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Compares what the library's scripts do with the model of the protocol in ``tests/tools/models``.
+"""Checks that the library's Lua scripts match the protocol model in ``tests/tools/models``.
 
-So the model says what the code does. Each call of a script on the simulated server is one step.
+Each script call on the simulated server is one step of the model.
 """
 
 from __future__ import annotations

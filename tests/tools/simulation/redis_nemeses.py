@@ -1,4 +1,4 @@
-"""What goes wrong with a simulated Redis server, and with its clients."""
+"""Nemeses (faults) for a simulated Redis server and its clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the library's own Lua scripts on a :class:`RedisStore`, by the Lua that Redis has in it."""
+"""Runs the library's Lua scripts on a :class:`RedisStore`, with the Lua version of Redis."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""One simulated run: contenders in processes, nemeses and a witness, and the judgement of what they
-saw.
+"""One simulated run: starts contenders, nemeses and a witness, and checks the recorded history.
 
 The contenders and the rules are those of ``tests/tools/faults``.
 """

@@ -1,7 +1,7 @@
 """A simulated world: virtual time, processes with clocks of their own, and threads.
 
-One seed decides everything that happens. A thread is a greenlet, which runs until it waits for
-something. So a lease of 30 seconds costs no time, and the same seed gives the same history.
+The seed determines everything that happens. A thread is a greenlet, which runs until it waits for
+something. So a lease of 30 seconds takes no real time, and the same seed gives the same history.
 """
 
 from __future__ import annotations

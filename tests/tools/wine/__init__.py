@@ -1,1 +1,1 @@
-"""Runs the tests in a Windows Python under Wine. ``.ci/wine`` installs what that takes."""
+"""Runs the tests in a Windows Python under Wine. ``.ci/wine`` installs the prerequisites."""

@@ -1,4 +1,4 @@
-"""The lock servers that runs can be made on, by name."""
+"""The lock server deployments that faults can be injected into, by name."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What a run needs to know of a lock server.
+"""The interface between a run and its lock servers.
 
-A file beside this one for each kind starts, breaks and heals its servers.
+Each kind of server has a module in this package that starts, breaks and restores the servers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One etcd, or three."""
+"""A single etcd server, or a cluster of three."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three independent Redis servers, of which most have to grant a lock."""
+"""Three independent Redis servers, of which a majority has to grant a lock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What Sentinel and Cluster share: a replica takes over when its master is away."""
+"""Code shared by Sentinel and Cluster, where a replica takes over from an unavailable master."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A Redis master with two replicas, and three sentinels that let one of these take over."""
+"""A Redis master with two replicas, and three sentinels that perform failovers."""
 
 from __future__ import annotations
 

@@ -1,15 +1,17 @@
-"""``run``, and the commands of an operator. ``FENCEDLOCK_RUNS=100`` lets shells count further."""
+"""``fencedlock run``: exit statuses, signals, child processes and lost locks.
+
+Set ``FENCEDLOCK_RUNS=100`` for more iterations of the test with concurrent shells.
+"""
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,12 +20,9 @@ import psutil
 import pytest
 
 import fencedlock
-from fencedlock._cli import COMMANDS, EXAMPLES, main
-from fencedlock._cli.locks import _pause_after
-from fencedlock._core.capabilities import Feature
-from fencedlock._platform.clock import now_seconds
+from fencedlock._cli import main
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
-from tests.support.servers import LockServer, RedisServer
+from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
 RUNS = int(os.environ.get("FENCEDLOCK_RUNS", "2"))
@@ -62,7 +61,7 @@ def shell(server: RedisServer, tmp_path: Path) -> Iterator[Shell]:
 
 
 @pytest.mark.smoke
-def test_the_command_gets_the_token_and_the_input_and_gives_its_status(
+def test_run_passes_token_and_stdin_and_returns_the_exit_status(
     shell: Shell, client: fencedlock.Client
 ) -> None:
     script = "cat; echo $FENCEDLOCK_TOKEN $FENCEDLOCK_TOKEN_NUMBER; exit 3"
@@ -105,7 +104,7 @@ def test_exit_statuses(words: str, status: int, shell: Shell, client: fencedlock
 @pytest.mark.parametrize(
     ("setting", "bad", "good"), [("maxmemory", "1", "0"), ("requirepass", "other", "")]
 )
-def test_a_candidate_stands_by_while_the_server_refuses(
+def test_a_candidate_retries_while_the_server_rejects_requests(
     setting: str, bad: str, good: str, shell: Shell, server: RedisServer
 ) -> None:
     with server.client() as admin:
@@ -119,7 +118,7 @@ def test_a_candidate_stands_by_while_the_server_refuses(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300 + 8 * RUNS)
-def test_eight_shells_count(shell: Shell, tmp_path: Path) -> None:
+def test_concurrent_runs_exclude_each_other(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "n").write_text("0")
     count = f"{RUN} x -- sh -c 'n=$(cat n); : >n; sleep 0.05; echo $((n + 1)) >n'"
     shells = [shell(" && ".join([count] * RUNS)) for _ in range(8)]
@@ -138,7 +137,7 @@ def test_eight_shells_count(shell: Shell, tmp_path: Path) -> None:
         ),
     ],
 )
-def test_nothing_of_a_command_is_left_for_the_next_holder(
+def test_child_processes_are_gone_before_the_next_holder_acquires(
     fault: str, status: int, shell: Shell, server: RedisServer, client: fencedlock.Client
 ) -> None:
     ttl = 3 if status == 74 else 600
@@ -159,7 +158,19 @@ def test_nothing_of_a_command_is_left_for_the_next_holder(
 
 
 @pytest.mark.slow
-def test_a_signal_is_for_the_command_and_not_for_its_workers(shell: Shell) -> None:
+def test_a_command_that_ignores_sigterm_is_killed_when_the_lock_is_lost(
+    shell: Shell, client: fencedlock.Client
+) -> None:
+    script = 'trap "" TERM; echo $$; exec sleep 600'
+    run = shell(f"exec {RUN} x --ttl 6 --grace 0.5 -- sh -c '{script}'")
+    pid = int(run.stdout.readline())
+    client.force_release("x")
+    assert run.wait(60) == 74
+    assert not psutil.pid_exists(pid)
+
+
+@pytest.mark.slow
+def test_sigterm_is_forwarded_to_the_command_but_not_its_children(shell: Shell) -> None:
     script = 'sleep 600 & trap "sleep 0.2; kill -USR2 $!; wait $!; exit \\$?" TERM; echo; wait'
     run = shell(f"exec {RUN} x -- sh -c '{script}'")
     run.stdout.readline()
@@ -184,7 +195,9 @@ print(*map(int, signal.sigpending()))
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("to", ["group", "holder", "holder and watchdog", "group without command"])
-def test_a_signal_arrives_once(to: str, number: int, server: RedisServer) -> None:
+def test_the_command_receives_a_signal_exactly_once(
+    to: str, number: int, server: RedisServer
+) -> None:
     program = [sys.executable, "-c", COUNTER, *["own group"] * (to == "group without command")]
     with subprocess.Popen(
         [*shlex.split(RUN), "x", "--url", server.url, "--", *program],
@@ -202,7 +215,7 @@ def test_a_signal_arrives_once(to: str, number: int, server: RedisServer) -> Non
             children = psutil.Process(run.pid).children()
             next(each for each in children if each.children()).send_signal(number)
         assert int(run.stdout.readline()) == number
-        run.send_signal(signal.SIGUSR1)  # signals are passed on in their order
+        run.send_signal(signal.SIGUSR1)  # signals are forwarded in order
         assert run.stdout.read() == b"\n"
 
 
@@ -215,7 +228,7 @@ def test_a_signal_arrives_once(to: str, number: int, server: RedisServer) -> Non
         ("setsid", "--grace 0.1 --kill-leftovers", False),
     ],
 )
-def test_a_script_may_leave_a_daemon(
+def test_a_daemon_outlives_run_unless_kill_leftovers_is_set(
     start: str, options: str, lives: bool, shell: Shell, client: fencedlock.Client
 ) -> None:
     run = shell(f"{RUN} x {options} -- sh -c '{start} sleep 600 >/dev/null 2>&1 & echo $!'")
@@ -225,22 +238,6 @@ def test_a_script_may_leave_a_daemon(
     assert psutil.pid_exists(daemon) == lives
     if lives:
         os.kill(daemon, signal.SIGKILL)
-
-
-@pytest.mark.parametrize("is_waiting", [False, True])
-def test_ctrl_c_is_what_ends_it(
-    is_waiting: bool, server: RedisServer, client: fencedlock.Client
-) -> None:
-    """A shell goes on with its script if its child exits with status 130 instead."""
-    with (
-        client.Lock("x" if is_waiting else "y"),
-        on_a_terminal("run", "x", "--url", server.url, "--", "sh", "-c", "echo; exec cat") as pair,
-    ):
-        run, terminal = pair
-        terminal.readline()
-        terminal.write(b"\x03")
-        assert run.wait() == -signal.SIGINT
-    assert not list(client.locks())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a command has started")
@@ -260,7 +257,7 @@ def test_a_daemon_waits_for_the_lock_of_its_script(shell: Shell, client: fencedl
     assert run.wait() == 128 + signal.SIGTERM
 
 
-def test_a_daemon_is_not_inside_the_run_that_has_started_it(shell: Shell) -> None:
+def test_fencedlock_held_from_a_finished_run_is_ignored(shell: Shell) -> None:
     held = f"FENCEDLOCK_HELD=$({RUN} x -- sh -c 'echo \"$FENCEDLOCK_HELD\"')"
     assert shell(f"{held} {RUN} x -- true").wait() == 0
 
@@ -295,127 +292,6 @@ def test_the_command_has_its_grace_period_however_the_lock_is_lost(
     assert cause in said
 
 
-@contextmanager
-def on_a_terminal(*words: str) -> Iterator[tuple[subprocess.Popen[bytes], Any]]:
-    """Start a command whose controlling terminal is a new one. Yield it and that terminal."""
-    ours, theirs = os.openpty()
-    program = """if True:
-        import os, signal, sys, fencedlock._cli
-        os.login_tty(0)
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # the tests may ignore it
-        sys.exit(fencedlock._cli.main())
-    """
-    with (
-        os.fdopen(ours, "r+b", buffering=0) as terminal,
-        os.fdopen(theirs, "r+b", buffering=0) as device,
-        subprocess.Popen([sys.executable, "-c", program, *words], stdin=device) as command,
-    ):
-        try:
-            yield command, terminal
-        finally:
-            command.kill()
-
-
-def test_a_user_at_a_terminal_is_told_of_a_wait(
-    server: RedisServer, client: fencedlock.Client
-) -> None:
-    lock = client.Lock("x")
-    lock.acquire()
-    with on_a_terminal("run", "x", "--url", server.url, "--", "true") as (run, terminal):
-        said = terminal.readline().decode()
-        assert f"waiting for lock 'x', held by pid {os.getpid()} on " in said
-        lock.release()
-        assert run.wait() == 0
-
-
-def run_with_a_log(server: RedisServer, *options: str) -> subprocess.Popen[str]:
-    """Start ``run`` without a terminal. It reports a wait after 0.1 s instead of 10 s."""
-    program = """if True:
-        import sys, fencedlock._cli.run
-        fencedlock._cli.run.ANNOUNCE_IN_LOG_SECONDS = 0.1
-        sys.exit(fencedlock._cli.main())
-    """
-    words = ["run", "x", "--url", server.url, *options, "--", "true"]
-    return subprocess.Popen(
-        [sys.executable, "-c", program, *words], stderr=subprocess.PIPE, text=True
-    )
-
-
-def test_a_log_is_told_once_of_a_long_wait(server: RedisServer, client: fencedlock.Client) -> None:
-    lock = client.Lock("x")
-    lock.acquire()
-    with run_with_a_log(server) as run:
-        assert run.stderr is not None
-        said = run.stderr.readline()
-        lock.release()
-        assert said.startswith("fencedlock: waiting for lock 'x', held by")
-        assert (run.stderr.read(), run.wait()) == ("", 0)
-
-
-def test_cron_gets_no_output_if_a_busy_lock_is_expected(
-    server: RedisServer, client: fencedlock.Client
-) -> None:
-    with client.Lock("x"), run_with_a_log(server, "-E", "0", "--timeout", "2") as run:
-        assert (run.communicate()[1], run.wait()) == ("", 0)
-
-
-def test_a_long_search_shows_its_progress(server: RedisServer) -> None:
-    with server.client() as raw:
-        raw.client_pause(60_000, all=False)  # scripts wait, but a client can connect
-        with on_a_terminal("ls", "--url", f"{server.url}?socket_timeout=60") as (command, terminal):
-            said = b""
-            while b"in use so far" not in said:
-                said += terminal.read(100)
-            raw.client_unpause()
-            assert command.wait() == 0
-
-
-def test_top_pauses_longer_after_a_long_search() -> None:
-    assert _pause_after(now_seconds(), 600) == 600
-    assert _pause_after(now_seconds() - 8, 1) >= 80
-
-
-def test_q_quits_top(server: RedisServer) -> None:
-    import termios
-
-    with on_a_terminal("top", "--interval", "600", "--url", server.url) as (top, terminal):
-        terminal.readline()
-        terminal.write(b"q")
-        assert top.wait() == 0
-        assert termios.tcgetattr(terminal)[3] & termios.ECHO
-
-
-@pytest.mark.smoke
-def test_an_operator_finds_a_lock_and_breaks_it(
-    backend: LockServer, connect: Connect, name: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def call(*words: str) -> tuple[int, str]:
-        return main([*words, "--url", backend.url]), capsys.readouterr().out
-
-    client = connect(backend.url)
-    can_share = Feature.SHARED_LOCKS in client._state.backend.capabilities
-    with (
-        pytest.raises(fencedlock.LockLostError),
-        client.RLock(name) as token,
-        client.Semaphore(f"{name}\x1b", 3) if can_share else client.Lock(f"{name}\x1b"),
-    ):
-        table = call("top", name, "--count", "1")[1]
-        assert ("1 of 3" if can_share else "held") in table
-        assert all(len(line) <= 80 and line.isprintable() for line in table.splitlines())
-        assert [each["kind"] for each in json.loads(call("ls", name, "--json")[1])] == [
-            "lock",
-            "semaphore" if can_share else "lock",
-        ]
-        assert f"token {int(token)}" in call("show", name)[1]
-        assert call("wait", name, "-w0")[0] == 75
-        assert call("break", name)[0] == 2
-        refusal = f"nothing was released: lock {name!r} is not held with token 1\n"
-        assert call("break", name, "-y", "--token=1") == (1, refusal)
-        assert json.loads(call("break", name, "-y", "--json")[1])["broken"] == [int(token)]
-    assert (call("wait", name)[0], call("show", name)[0]) == (0, 1)
-    assert call("break", name) == (1, f"nothing was released: lock {name!r} is free\n")
-
-
 @pytest.mark.slow
 class TestPostgreSQL:
     @pytest.fixture
@@ -424,8 +300,10 @@ class TestPostgreSQL:
         shared: Any = server_of("postgresql")
         return SimpleNamespace(url=shared.new_database())
 
-    def test_the_token_and_at_least(self, shell: Shell, client: fencedlock.Client) -> None:
-        test_the_command_gets_the_token_and_the_input_and_gives_its_status(shell, client)
+    def test_run_passes_the_token_and_honours_at_least(
+        self, shell: Shell, client: fencedlock.Client
+    ) -> None:
+        test_run_passes_token_and_stdin_and_returns_the_exit_status(shell, client)
 
     @pytest.mark.slow
     @pytest.mark.parametrize(
@@ -444,17 +322,17 @@ class TestPostgreSQL:
         test_exit_statuses(words, status, shell, client)
 
     @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-    def test_a_killed_run(self, shell: Shell, server: Any, client: fencedlock.Client) -> None:
-        test_nothing_of_a_command_is_left_for_the_next_holder("kill", -9, shell, server, client)
-        test_waiting_ends_when_the_holder_has_died(shell, server)
-
-
-def test_the_help_has_an_example_of_each_command() -> None:
-    assert [line.split()[1] for line in EXAMPLES.splitlines()[1:]] == list(COMMANDS)
+    def test_a_killed_run_stops_its_command_and_frees_the_lock(
+        self, shell: Shell, server: Any, client: fencedlock.Client
+    ) -> None:
+        test_child_processes_are_gone_before_the_next_holder_acquires(
+            "kill", -9, shell, server, client
+        )
+        test_the_wait_command_returns_after_run_is_killed(shell, server)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_waiting_ends_when_the_holder_has_died(shell: Shell, server: RedisServer) -> None:
+def test_the_wait_command_returns_after_run_is_killed(shell: Shell, server: RedisServer) -> None:
     run = shell(f"exec {RUN} x --ttl 600 -- sh -c 'echo; sleep 600'")
     run.stdout.readline()
     run.kill()

@@ -1,4 +1,4 @@
-"""Each figure about speed in the README is the one in the tables of the benchmarks."""
+"""The performance figures in the README match the benchmark tables in ``docs/speed``."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def cell(table: str, row: str, column: str) -> str:
         ("Longest wait, 8 processes", "Longest wait, 8 processes, ms", " ms"),
     ],
 )
-def test_the_comparison(label: str, column: str, unit: str) -> None:
+def test_the_comparison_table_matches_the_benchmarks(label: str, column: str, unit: str) -> None:
     cells = [cell("overview", row, column) + unit for row in COMPARED]
     assert f"| {label} | {' | '.join(cells)} |" in readme()
 
 
-def test_the_figures_for_new_names() -> None:
+def test_the_figures_for_new_names_match_the_benchmarks() -> None:
     rows = [row.removeprefix("Redis: ") for row in COMPARED]
     cells = [f"{float(cell('names', row, 'µs')):.0f} µs" for row in rows]
     assert f"| The same with a new name each time | {' | '.join(cells)} |" in readme()
@@ -46,19 +46,19 @@ def test_the_figures_for_new_names() -> None:
         assert f"{cell(table, rows[0], 'x redis-py Lock').split()[0]} {words}" in readme()
 
 
-def test_the_figures_of_etcd() -> None:
+def test_the_etcd_figures_match_the_benchmarks() -> None:
     ours = cell("etcd-service", "64 processes", "fencedlock FairLock")
     theirs = cell("etcd-service", "64 processes", "etcd's Lock service")
     assert f"grants {theirs} locks per second, and fencedlock grants {ours}." in readme()
 
 
-def test_the_figures_of_postgresql() -> None:
+def test_the_postgresql_figures_match_the_benchmarks() -> None:
     durable = cell("overview", "PostgreSQL: fencedlock RLock", "Free lock, µs")
     advisory = cell("overview", "PostgreSQL: pg_advisory_lock", "Free lock, µs")
     assert f"takes {durable} µs with fencedlock, and {advisory} µs with" in readme()
 
 
-def test_the_startup_time() -> None:
+def test_the_startup_time_matches_the_benchmarks() -> None:
     ours = cell("start", "fencedlock: first acquire and release", "ms")
     theirs = cell("start", "redis-py: first acquire and release", "ms")
     assert f"takes {ours} ms with fencedlock, and {theirs} ms with redis-py" in readme()

@@ -1,18 +1,16 @@
-"""The recipes that divide a resource among tenants, or among the workers of pytest."""
+"""The pytest examples and recipes of ``docs/howto/testing.rst``."""
 
 from __future__ import annotations
 
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+import subprocess
+import sys
+from pathlib import Path
 from textwrap import dedent
-from typing import Any
 
 import pytest
 
 import fencedlock
-from tests.docs.pages import DOCS, named_block
-from tests.support.servers import LockServer
+from tests.docs.pages import DOCS, Addresses, named_block, save_files
 from tests.support.suites import Suite
 from tests.support.waiting import eventually
 
@@ -21,36 +19,16 @@ pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is 
 TESTING = DOCS / "howto" / "testing.rst"
 
 
-def test_both_limits_hold_and_a_busy_tenant_delays_no_other(backend: LockServer, name: str) -> None:
-    recipe: dict[str, Any] = {"fencedlock": fencedlock}
-    started: list[str] = []
-    end = threading.Event()
-
-    def write_file(tenant: str) -> None:
-        started.append(tenant)
-        end.wait()
-
-    def settle(calls: int) -> None:
-        """Wait until each call is running or is in a queue."""
-        eventually(lambda: len(started) + sum(len(x.waiters) for x in client.locks()) == calls)
-
-    with (
-        fencedlock.configure(backend.url, namespace=name) as client,
-        ThreadPoolExecutor(20) as pool,
-    ):
-        exec(named_block(DOCS / "howto" / "semaphores.rst", "tenant-limits"), recipe)
-        calls = []
-        try:
-            for tenant in ["busy"] * 8 + ["quiet", "third", "third", "late"]:
-                calls.append(pool.submit(recipe["export"], tenant, partial(write_file, tenant)))
-                settle(len(calls))
-            eventually(lambda: len(started) >= 5)
-            assert sorted(started) == ["busy", "busy", "quiet", "third", "third"]
-            assert len(client.inspect("exports/all").waiters) == 1  # the late tenant is next
-        finally:
-            end.set()
-        for call in calls:
-            call.result()
+@pytest.mark.slow
+def test_the_example_tests_of_the_testing_page_pass(tmp_path: Path, short_folder: Path) -> None:
+    page = DOCS / "howto" / "testing.rst"
+    url = f"embedded://{short_folder}/testing"
+    save_files(page, tmp_path, Addresses(embedded=url, redis="", etcd=""))
+    _python, *arguments = named_block(page, "run-pytest").split()
+    command = [sys.executable, *arguments, f"--fencedlock-url={url}"]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "10 passed" in done.stdout
 
 
 @pytest.mark.slow

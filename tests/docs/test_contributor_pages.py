@@ -26,7 +26,7 @@ def run_block(page: str, name: str) -> str:
     return done.stdout
 
 
-def test_the_search_visits_as_many_states_as_the_page_says() -> None:
+def test_the_model_search_visits_the_documented_number_of_states() -> None:
     assert "8,261 states" in run_block("model/index.rst", "search-a-model")
 
 

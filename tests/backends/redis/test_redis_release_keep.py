@@ -1,4 +1,4 @@
-"""release(keep=...) on a server that has no memory left."""
+"""``release(keep=...)`` on Redis: maxmemory, the notification of waiters, and key expiry."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_a_server_without_memory_keeps_a_lock_closed(
+def test_release_with_keep_works_at_maxmemory(
     waits: bool, own_server: Callable[..., Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = own_server()
@@ -36,7 +36,7 @@ def test_a_server_without_memory_keeps_a_lock_closed(
         assert other.inspect(name).owner != "kept"
 
 
-def test_the_first_waiter_that_can_be_reached_learns_when_the_lock_opens(
+def test_release_with_keep_notifies_the_first_reachable_waiter(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock, key = client.RLock(name), f"fencedlock:{{{name}}}"
@@ -46,7 +46,7 @@ def test_the_first_waiter_that_can_be_reached_learns_when_the_lock_opens(
         for waiter, age_seconds in {"late": 20, "deaf": 1, "alive": 0}.items():
             arrival_us = (seconds - age_seconds) * 1_000_000
             raw.zadd(f"{key}:queue", {queue_entry(f"{waiter}/1/1"): arrival_us})
-        for heard in ("late", "alive"):  # the deaf one has no subscriber
+        for heard in ("late", "alive"):  # the waiter "deaf" is not subscribed
             ears.subscribe(f"fencedlock:inbox:{heard}")
             assert eventually(ears.get_message)["type"] == "subscribe"
         lock.release(keep=5)
@@ -55,7 +55,7 @@ def test_the_first_waiter_that_can_be_reached_learns_when_the_lock_opens(
         client.force_release(name)
 
 
-def test_a_hold_whose_token_is_another_s_is_not_kept(
+def test_release_with_keep_raises_lock_lost_error_if_the_token_differs(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock, key = client.RLock(name), f"fencedlock:{{{name}}}"
@@ -68,10 +68,10 @@ def test_a_hold_whose_token_is_another_s_is_not_kept(
         assert client.inspect(name).remaining < 600 - 1
 
 
-def test_the_server_remembers_a_closed_lock_for_longer_than_its_token(
+def test_the_key_outlives_token_memory_if_the_lease_is_longer(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
-    """Otherwise the lock would be free while its lease goes on."""
+    """Otherwise the lock would become free before its lease expires."""
     client, patient = connect(server.url, token_memory=60), connect(server.url, ttl=900)
     kept, detached, renewed = (client.RLock(f"{name}/{number}") for number in range(3))
     for lock in (kept, detached, renewed):
@@ -91,13 +91,13 @@ def test_the_server_remembers_a_closed_lock_for_longer_than_its_token(
         connect(server.url, token_memory=60, ttl=600)
 
 
-def test_a_lock_is_remembered_for_as_long_as_it_is_kept(
+def test_the_key_does_not_expire_before_the_keep_time_ends(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     lock, key, day = client.RLock(name), f"fencedlock:{{{name}}}", 24 * 3600
     lock.acquire()
     with server.client() as raw:
-        raw.expire(key, 7 * day)  # as nearly a day after the first grant of a period
+        raw.expire(key, 7 * day)  # as if nearly a day had passed since the period's first grant
         lock.release(keep=7.5 * day)
         assert raw.ttl(key) >= 7.5 * day - 60
         client.force_release(name)

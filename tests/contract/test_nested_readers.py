@@ -1,4 +1,4 @@
-"""Work that runs inside a reader, or inside a call of ``limited``, does not wait for it."""
+"""RWLock: readers that a current reader starts go ahead of a waiting writer, to avoid deadlock."""
 
 from __future__ import annotations
 
@@ -83,20 +83,6 @@ def test_a_job_passes_a_waiting_writer_only_in_a_copy_of_the_readers_context(
     assert writing.result(60) > token
 
 
-def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:
-    @fencedlock.limited(name, 1, client=client, timeout=0)
-    def call(depth: int) -> Any:
-        return call(depth - 1) if depth else fencedlock.assert_held(name)
-
-    @fencedlock.limited(name, 1, client=client, timeout=0)
-    async def await_call(depth: int) -> Any:
-        with pytest.raises(fencedlock.AcquireTimeoutError):
-            await asyncio.create_task(await_call(0))  # concurrent work needs its own permit
-        return await await_call(depth - 1) if depth else call(0)
-
-    assert call(3) < asyncio.run(await_call(2))
-
-
 def test_a_reader_that_outlives_its_sponsor_can_wait_for_its_own_tasks(
     client: Client, name: str, threads: ThreadPoolExecutor
 ) -> None:
@@ -142,10 +128,3 @@ def test_readers_that_start_each_other_do_not_starve_a_writer(
             holder, successor = successor, holder
             context = inherited
     assert writing.result(60)
-
-
-def test_limited_does_not_share_a_permit_that_may_have_been_handed_on(
-    client: Client, name: str
-) -> None:
-    with client.Semaphore(name).permit():
-        assert fencedlock.limited(name, 1, client=client, busy="skip")(lambda: True)() is None

@@ -1,0 +1,115 @@
+"""Locks on an etcd that requires authentication: logins, expired auth tokens and roles."""
+
+from __future__ import annotations
+
+import threading
+import time
+from types import SimpleNamespace
+
+import pytest
+
+import fencedlock
+from fencedlock._backends.etcd import connections as calls
+from tests.support.etcd_servers import EtcdServer
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.programs import ROOT
+from tests.support.waiting import eventually
+
+
+class TestUsers:
+    @pytest.mark.slow
+    def test_acquire_wait_and_renew_refresh_an_expired_auth_token(
+        self, guarded: EtcdServer, connect: Connect, contender: NewContender
+    ) -> None:
+        url = f"etcd://root:sesame@{guarded.endpoint}"
+        client, waiting = connect(url, ttl=30), connect(url, ttl=30)
+        waiter = contender("thread", waiting)
+        lock = client.FairLock("x")
+        lock.acquire()
+        with waiting.RLock("y"):
+            pass
+        clients = [each._state.backend.connections for each in (client, waiting)]  # type: ignore[attr-defined]
+        waiter.tell("acquire", "x")
+        eventually(lambda: lock.info().waiters)
+        clients[1]._auth_token = "expired.1"  # the polls of the waiter keep its real token valid
+        tokens = [each._auth_token for each in clients]
+        # Authentication tokens last for a second unless they are used. Renewals are sent every 10
+        # seconds.
+        until = time.monotonic() + 11
+        while time.monotonic() < until:
+            lock.ensure_held()
+            time.sleep(0.05)
+        lock.renew()
+        with lock:
+            pass
+        released = time.monotonic()
+        lock.release()
+        assert waiter.answer() is True
+        assert time.monotonic() - released < 5
+        assert lock.acquire(False) is False
+        waiter.ask("release", "x")
+        assert not {each._auth_token for each in clients} & set(tokens)
+        time.sleep(2.5)  # an idle client's token expires
+        assert lock.acquire(False)
+        lock.release()
+
+    def test_acquire_reports_missing_permissions_or_credentials(
+        self, guarded: EtcdServer, connect: Connect
+    ) -> None:
+        with pytest.raises(fencedlock.BackendMisconfiguredError, match="permission denied"):
+            connect(f"etcd://joe:secret@{guarded.endpoint}").RLock("x").acquire()
+        with pytest.raises(
+            fencedlock.BackendMisconfiguredError, match=r"etcd://user:password@host"
+        ):
+            connect(guarded.url).RLock("x").acquire()
+
+    def test_the_documented_role_has_sufficient_permissions(
+        self, guarded: EtcdServer, connect: Connect, contender: NewContender
+    ) -> None:
+        named = "etcdctl role grant-permission locker --prefix=true readwrite fencedlock/"
+        assert named in (ROOT / "docs/deployment/etcd.rst").read_text("utf-8")
+        guarded.ctl("role", "add", "locker", user="root:sesame")
+        guarded.ctl(*named.split()[1:], user="root:sesame")
+        guarded.ctl("user", "grant-role", "joe", "locker", user="root:sesame")
+        client = connect(f"etcd://joe:secret@{guarded.endpoint}", ttl=3)
+        waiter = contender("thread", client)
+        lock = client.FairLock("x")
+        with lock, lock:
+            waiter.tell("acquire", "x")
+            eventually(lambda: lock.info().waiters)
+            lock.renew()
+            assert [info.name for info in client.locks()] == ["x"]
+            released = time.monotonic()
+        assert waiter.answer() is True
+        assert time.monotonic() - released < 2
+        assert client.force_release("x") is not None
+
+
+@pytest.mark.parametrize("words", ["revision of auth store is old", "revision in header is old"])
+def test_an_outdated_auth_token_is_recognized_in_each_etcd_version(words: str) -> None:
+    assert calls.Connections._token_expired(SimpleNamespace(details=lambda: f"auth: {words}"))
+
+
+def test_socket_timeout_limits_the_wait_for_another_threads_login(
+    guarded: EtcdServer, connect: Connect
+) -> None:
+    client = connect(f"etcd://root:sesame@{guarded.endpoint}", socket_timeout=1)
+    seconds: list[float] = []
+
+    def ask() -> None:
+        began = time.monotonic()
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            client.inspect("x")
+        seconds.append(time.monotonic() - began)
+
+    guarded.freeze()
+    try:
+        threads = [threading.Thread(target=ask) for _ in range(8)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+    finally:
+        guarded.thaw()
+    assert len(seconds) == 8
+    assert max(seconds) < 3

@@ -1,0 +1,12 @@
+"""Functions that the etcd tests run in waiting threads."""
+
+from __future__ import annotations
+
+import pytest
+
+import fencedlock
+
+
+def wait_until_cancelled(lock: fencedlock.RLock, cancellation: fencedlock.Cancellation) -> None:
+    with pytest.raises(fencedlock.AcquireCancelledError):
+        lock.acquire(cancel=cancellation)

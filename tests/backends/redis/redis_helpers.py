@@ -1,0 +1,74 @@
+"""Helpers for the Redis tests: cluster slots, quorums, and servers with restricted commands."""
+
+from __future__ import annotations
+
+import re
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+from redis.crc import key_slot
+
+import fencedlock
+from tests.support.servers import ClusterServer, RedisServer, SentinelServer, moving_slot
+
+KEY = "fencedlock:{x}"
+SLOT = key_slot(KEY.encode())
+
+
+def master_of_slot(cluster: ClusterServer) -> RedisServer:
+    with cluster.client() as raw:
+        port = raw.get_node_from_key(KEY).port
+    return next(node for node in cluster.nodes if node.port == port)
+
+
+def moving_away(cluster: ClusterServer) -> AbstractContextManager[list[bytes]]:
+    """Move the slot to another master, as :func:`moving_slot` does."""
+    source = master_of_slot(cluster)
+    return moving_slot(SLOT, source, next(node for node in cluster.nodes if node is not source))
+
+
+def master_port_at(raw: Any) -> int:
+    """Return the port of the master of the slot, as one node knows it."""
+    slots = raw.execute_command("CLUSTER", "SLOTS")
+    return next(int(entry[2][1]) for entry in slots if entry[0] <= SLOT <= entry[1])
+
+
+def url_of(nodes: list[RedisServer], quarantine: float | None = 0) -> str:
+    hosts = ",".join(f"127.0.0.1:{node.port}" for node in nodes)
+    options = "" if quarantine is None else f"?quarantine={quarantine}"
+    return f"redis+quorum://{hosts}/0{options}"
+
+
+def has_all(lock: fencedlock.RLock | fencedlock.Lock, nodes: list[RedisServer]) -> bool:
+    """Return True if these servers have granted the lock to its holder."""
+    (claim,) = re.findall(r"owner=\S+/(\w+) ", repr(lock))
+    owners = []
+    for node in nodes:
+        with fencedlock.connect(node.url) as alone:
+            owners.append(alone.inspect("x").owner or "")
+    return all(claim in owner for owner in owners)
+
+
+def nodes_of(server: RedisServer) -> list[RedisServer]:
+    if isinstance(server, SentinelServer) and server.service is not None:
+        return server.service.servers
+    return server.nodes if isinstance(server, ClusterServer) else server.parts
+
+
+def user(server: RedisServer, *rules: str, name: str = "limited") -> str:
+    """Give a user all permissions except for these rules, and return its URL."""
+    for node in nodes_of(server):
+        with node.node_client() as raw:
+            raw.execute_command(
+                "ACL", "SETUSER", name, "on", ">secret", "~*", "&*", "+@all", *rules
+            )
+    return server.url.replace("//", f"//{name}:secret@")
+
+
+def without(command: str, server: RedisServer) -> RedisServer:
+    """Restart a server without this command."""
+    server.kill()
+    server.settings["include"] = str(server.folder / "renamed.conf")
+    Path(server.settings["include"]).write_text(f'rename-command {command} ""\n')
+    return server.start()

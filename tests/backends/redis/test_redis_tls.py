@@ -1,0 +1,73 @@
+"""``rediss://``: TLS connections, untrusted certificates, and URLs with the wrong scheme."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fencedlock
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
+
+
+def test_tls_works_with_ssl_ca_certs(
+    tls: tuple[RedisServer, int, Path], connect: Connect, contender: NewContender
+) -> None:
+    _, port, authority = tls
+    client = connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}", ttl=10)
+    waiter, lock = contender("thread", client), client.FairLock("x")
+    with lock:
+        waiter.tell("acquire", "x")
+        eventually(lambda: lock.info().waiters)
+    assert waiter.answer() is True
+    waiter.ask("release", "x")
+
+
+# On a busy machine, CPython sometimes leaves an SSL socket unclosed.
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning")
+@pytest.mark.parametrize("call", ["acquire", "try", "acquire in time"])
+@pytest.mark.parametrize(
+    ("url", "words"),
+    [
+        ("rediss://127.0.0.1:{tls}/0", "certificate is not trusted"),
+        ("rediss://localhost:{tls}/0?ssl_ca_certs={authority}", "certificate is not trusted"),
+    ],
+)
+def test_an_untrusted_certificate_raises_at_once(
+    url: str, words: str, call: str, tls: tuple[RedisServer, int, Path], connect: Connect
+) -> None:
+    server, port, authority = tls
+    lock = connect(url.format(tls=port, plain=server.port, authority=authority), ttl=30).RLock("x")
+    ways: dict[str, dict[str, Any]] = {
+        "acquire": {},
+        "try": {"blocking": False},
+        "acquire in time": {"timeout": 4},
+    }
+    for _ in range(2):
+        begun = time.monotonic()
+        with pytest.raises(fencedlock.BackendMisconfiguredError, match=words):
+            lock.acquire(**ways[call])
+        assert time.monotonic() - begun < 2
+
+
+@pytest.mark.parametrize(
+    ("url", "words"),
+    [
+        ("rediss://127.0.0.1:{plain}/0", "use redis://"),
+        ("redis://127.0.0.1:{tls}/0", "If this port uses TLS, use rediss://"),
+        ("redis://:password@127.0.0.1:{tls}/0", "If this port uses TLS, use rediss://"),
+    ],
+)
+def test_a_tls_mismatch_error_suggests_the_right_scheme(
+    url: str, words: str, tls: tuple[RedisServer, int, Path], connect: Connect
+) -> None:
+    server, port, _ = tls
+    client = connect(url.format(tls=port, plain=server.port), ttl=30, socket_timeout=0.5)
+    with pytest.raises(fencedlock.BackendError, match=words) as caught:
+        client.RLock("x").acquire(False)
+    assert "password" not in str(caught.value)

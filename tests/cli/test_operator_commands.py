@@ -1,0 +1,51 @@
+"""The commands ``ls``, ``top``, ``show``, ``wait`` and ``break``."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+import fencedlock
+from fencedlock._cli import main
+from fencedlock._cli.locks import _pause_after
+from fencedlock._core.capabilities import Feature
+from fencedlock._platform.clock import now_seconds
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
+
+
+def test_top_pauses_longer_after_a_long_search() -> None:
+    assert _pause_after(now_seconds(), 600) == 600
+    assert _pause_after(now_seconds() - 8, 1) >= 80
+
+
+@pytest.mark.smoke
+def test_a_lock_can_be_listed_shown_and_broken(
+    backend: LockServer, connect: Connect, name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def call(*words: str) -> tuple[int, str]:
+        return main([*words, "--url", backend.url]), capsys.readouterr().out
+
+    client = connect(backend.url)
+    can_share = Feature.SHARED_LOCKS in client._state.backend.capabilities
+    with (
+        pytest.raises(fencedlock.LockLostError),
+        client.RLock(name) as token,
+        client.Semaphore(f"{name}\x1b", 3) if can_share else client.Lock(f"{name}\x1b"),
+    ):
+        table = call("top", name, "--count", "1")[1]
+        assert ("1 of 3" if can_share else "held") in table
+        assert all(len(line) <= 80 and line.isprintable() for line in table.splitlines())
+        assert [each["kind"] for each in json.loads(call("ls", name, "--json")[1])] == [
+            "lock",
+            "semaphore" if can_share else "lock",
+        ]
+        assert f"token {int(token)}" in call("show", name)[1]
+        assert call("wait", name, "-w0")[0] == 75
+        assert call("break", name)[0] == 2
+        refusal = f"nothing was released: lock {name!r} is not held with token 1\n"
+        assert call("break", name, "-y", "--token=1") == (1, refusal)
+        assert json.loads(call("break", name, "-y", "--json")[1])["broken"] == [int(token)]
+    assert (call("wait", name)[0], call("show", name)[0]) == (0, 1)
+    assert call("break", name) == (1, f"nothing was released: lock {name!r} is free\n")

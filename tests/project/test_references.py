@@ -1,0 +1,77 @@
+"""Each guarantee names its tests, and the files and tests that the project mentions exist."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import windows
+from tests.support.programs import ROOT
+
+TEST_FILES = sorted(ROOT.glob("tests/**/test_*.py"))
+
+
+def read(path: str | Path) -> str:
+    return (ROOT / path).read_text(encoding="utf-8")
+
+
+def test_each_guarantee_names_tests() -> None:
+    page = read("docs/concepts/guarantees.rst")
+    section = page.partition("What fencedlock guarantees\n")[2].partition("\nWhen two")[0]
+    guarantees = re.findall(r"(?m)^(\w.*)\n   \w", section)
+    with_tests = re.findall(r"(.+)\n-+\n\n``.+\n   - ``test_", read("docs/guarantee-tests.rst"))
+    assert guarantees
+    assert with_tests == guarantees
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="some test files are not imported on Windows")
+def test_pytest_collects_each_test_that_a_guarantee_names() -> None:
+    pytest.importorskip("grpc", reason="grpcio is not installed")
+    pytest.importorskip("psycopg", reason="psycopg is not installed")
+    page = read("docs/guarantee-tests.rst")
+    named = [
+        (file, test)
+        for file, bullets in re.findall(r"``(.+)``\n((?:   - .+\n)+)", page)
+        for test in re.findall(r"\w+", bullets)
+    ]
+    assert len(named) == page.count("``test_")
+    files = sorted({file for file, _ in named})
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *files]
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+    collected = re.findall(r"(?m)^(\S+?\.py)::(?:\w+::)?(\w+)", output)
+    assert set(named) - set(collected) == set()
+
+
+def test_each_mentioned_path_in_the_tests_folder_exists() -> None:
+    patterns = ("*.md", "*.ini", "*.toml", "docs/**/*.rst", "fencedlock/**/*.py", "tests/**/*.py")
+    mentions = [
+        (file.name, path)
+        for pattern in patterns
+        for file in ROOT.glob(pattern)
+        for path in re.findall(r"(?<![\w/])tests/[\w/*]*\w\*?(?:\.\w+)?", read(file))
+    ]
+    assert len(mentions) > 50
+    assert [(file, path) for file, path in mentions if not any(ROOT.glob(path))] == []
+
+
+def test_each_path_on_the_architecture_page_exists() -> None:
+    paths = re.findall(r"``([\w/]+/(?:\w+\.py)?)``", read("docs/architecture.rst"))
+    assert len(paths) > 50
+    folders = (ROOT, ROOT / "fencedlock")
+    assert [path for path in paths if not any((each / path).exists() for each in folders)] == []
+
+
+def test_each_test_that_is_skipped_on_windows_exists() -> None:
+    sources = "".join(map(read, TEST_FILES))
+    prefixes = re.findall(r"::(test_\w+)", str(windows.SKIPPED))
+    assert prefixes
+    assert [prefix for prefix in prefixes if f"def {prefix}" not in sources] == []
+
+
+def test_no_two_test_files_have_the_same_name() -> None:
+    names = [file.name for file in TEST_FILES]
+    assert {name for name in names if names.count(name) > 1} == set()

@@ -1,0 +1,46 @@
+"""``Cancellation.cancel`` ends a blocking ``acquire`` and removes the waiter from the queue."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+import pytest
+
+import fencedlock
+from tests.runtime import helpers
+from tests.support.fixture_types import NewContender
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
+
+server = helpers.server  # runs a test once on each family of servers
+
+
+def test_cancel_ends_a_blocking_acquire_immediately(
+    server: LockServer, client: fencedlock.Client, contender: NewContender, name: str
+) -> None:
+    other = contender("process", client)
+    other.ask("acquire", name)
+    cancellation = fencedlock.Cancellation()
+    lock = client.FairLock(name)
+    cancelled_at: list[float] = []
+
+    def cancel() -> None:
+        eventually(lambda: client.inspect(name).waiters)
+        cancelled_at.append(time.monotonic())
+        cancellation.cancel()
+
+    thread = threading.Thread(target=cancel)
+    thread.start()
+    with pytest.raises(fencedlock.AcquireCancelledError) as caught:
+        lock.acquire(cancel=cancellation)
+    assert time.monotonic() - cancelled_at[0] < 3
+    assert caught.value.lock == name
+    thread.join()
+    assert client.inspect(name).waiters == ()
+    with pytest.raises(fencedlock.AcquireCancelledError):
+        lock.acquire(cancel=cancellation)  # the Cancellation stays cancelled
+    other.ask("release", name)
+    assert lock.acquire(cancel=fencedlock.Cancellation()) is True
+    lock.release()
+    assert server.leftovers(name) == set()

@@ -1,0 +1,101 @@
+"""A lock becomes free when the thread or process that holds it exits without a release."""
+
+from __future__ import annotations
+
+import multiprocessing
+import subprocess
+import sys
+import threading
+
+import pytest
+
+import fencedlock
+from tests.runtime import helpers
+from tests.support.fixture_types import Connect
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
+
+server = helpers.server  # runs a test once on each family of servers
+
+TTL_SECONDS = 0.6
+
+
+def test_the_lock_of_an_exited_thread_expires_and_is_reported_lost(
+    server: LockServer, connect: Connect, name: str
+) -> None:
+    lost: list[tuple[str, str]] = []
+    client = connect(
+        server.url, ttl=TTL_SECONDS, on_lost=lambda lock, reason: lost.append((lock.name, reason))
+    )
+    lock = client.RLock(name)
+    thread = threading.Thread(target=lock.acquire)
+    thread.start()
+    thread.join()
+    assert lock.locked()
+    with client.FairLock(name):
+        assert lock.abandoned is True
+    reason = "its thread ended without a release (to keep a lock after its thread ends, use Lock)"
+    eventually(lambda: lost == [(name, reason)])
+    assert server.leftovers(name) == set()
+
+
+def test_the_lock_of_an_exited_low_level_thread_expires(
+    server: LockServer, connect: Connect, name: str
+) -> None:
+    import _thread
+
+    client = connect(server.url, ttl=TTL_SECONDS)
+    lock = client.RLock(name)
+    _thread.start_new_thread(lock.acquire, ())
+    eventually(lambda: lock.locked())
+    assert lock.acquire(timeout=20) is True
+    lock.release()
+
+
+SCRIPT = """
+import sys, threading, fencedlock
+client = fencedlock.connect(sys.argv[1], ttl=30)
+held, awaited = client.RLock(sys.argv[2]), client.FairLock(sys.argv[3])
+held.acquire()
+threading.Thread(target=awaited.acquire, daemon=True).start()
+print("ready", flush=True)
+sys.stdin.readline()
+if sys.argv[4] == "raise":
+    raise SystemExit(3)
+"""
+
+
+@pytest.mark.parametrize("end", ["return", "raise"])
+def test_interpreter_exit_releases_locks_and_removes_waiters(
+    server: LockServer, client: fencedlock.Client, name: str, end: str
+) -> None:
+    awaited = f"{name}/awaited"
+    with client.FairLock(awaited):
+        command = [sys.executable, "-W", "error", "-c", SCRIPT, server.url, name, awaited, end]
+        with subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        ) as process:
+            assert process.stdout is not None
+            assert process.stdout.readline() == "ready\n"
+            assert client.inspect(name).locked
+            eventually(lambda: client.inspect(awaited).waiters)
+            _, errors = process.communicate("go\n", timeout=20)
+        assert "Traceback" not in errors, errors
+        assert server.leftovers(name) == set()
+        assert client.inspect(awaited).waiters == ()
+
+
+def test_a_multiprocessing_child_releases_its_locks_at_exit(
+    server: LockServer, client: fencedlock.Client, name: str
+) -> None:
+    lock = client.RLock(name)
+    with pytest.MonkeyPatch.context():
+        child = multiprocessing.get_context("fork").Process(target=lock.acquire)
+        child.start()
+        child.join(20)
+    assert child.exitcode == 0
+    assert server.leftovers(name) == set()
