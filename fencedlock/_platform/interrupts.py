@@ -158,10 +158,8 @@ _check_private_methods(threading.RLock())
 class InterruptibleMutex:
     """A reentrant mutex that an interrupted ``with`` statement never leaves locked.
 
-    In Python 3.14, the interpreter runs signal handlers after the C implementation of
-    ``__enter__`` has returned, but before the ``with`` block is entered. An exception at that
-    moment leaves a ``threading.RLock`` locked forever. In a tight loop, this happened in two of
-    three interruptions.
+    This class works around CPython issue 148874, because of which a ``threading.RLock`` can stay
+    locked forever on Python 3.14.
 
     Python does not run handlers after reading an attribute, or after returning from a Python
     function. ``__enter__`` therefore acquires the lock by reading a property, and needs no cleanup

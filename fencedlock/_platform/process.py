@@ -158,9 +158,7 @@ def _run_child_actions() -> None:
 def _keep_threads() -> None:
     """Keep the Thread objects of the parent's threads alive forever.
 
-    From Python 3.13 on, the destructor of a Thread object detaches a thread that nobody has joined.
-    ``os.fork`` marks those threads as gone, but a fork from C does not. Detaching one of them then
-    reads invalid memory and crashes the process.
+    This works around a crash of CPython 3.13 and newer. We know of no upstream issue.
     """
     if ctypes is None:
         return
@@ -182,9 +180,9 @@ def _all_thread_objects() -> list[threading.Thread]:
 def _forget_sleeping_threads_in_children() -> bool:
     """Have every fork clear CPython's table of sleeping threads. Return False if that fails.
 
-    Python 3.13 and newer keep such a table, and only ``os.fork`` clears it. A worker of uWSGI could
-    therefore hang or crash. :func:`reset_if_forked` would be too late, because the worker's own
-    threads may be in the table by then.
+    This works around a rare hang or crash of CPython 3.13 to 3.15. We know of no upstream issue.
+    :func:`reset_if_forked` would be too late to clear the table, because the child's own threads
+    may be in it by then.
 
     This is the adapter for CPython's private ``_PyParkingLot_AfterFork``.
     """

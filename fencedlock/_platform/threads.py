@@ -50,9 +50,8 @@ def interpreter_ends() -> bool:
 def wait_for_starting_threads() -> None:
     """Prevent new workers from starting, and wait until all requested workers are running.
 
-    This is called when the interpreter shuts down. Early patch releases of Python 3.11, such as
-    Debian's 3.11.2, free the state of a thread that has not started yet. The thread then uses that
-    memory, and the process is killed by SIGSEGV.
+    This is called when the interpreter shuts down. It works around a crash of early patch releases
+    of CPython 3.11, such as Debian's 3.11.2 (CPython issue 108987).
     """
     global _ending
     _ending = True
@@ -71,9 +70,8 @@ def forget_starting_threads() -> None:
 def _may_write(_record: logging.LogRecord) -> bool:
     """Drop the log records of daemon threads while the interpreter is shutting down.
 
-    A daemon thread can be stopped at any point. If it is writing to ``sys.stderr`` then, the
-    interpreter cannot close that file and aborts with "could not acquire lock at interpreter
-    shutdown".
+    This works around a fatal error of the interpreter (CPython issue 129536). It was reported for
+    Python 3.13, and older versions are affected too.
     """
     return not (_ending and threading.current_thread().daemon)
 
@@ -278,9 +276,8 @@ class ThreadPool:
     """A fixed number of threads that run calls in FIFO order. They all start with the first call.
 
     ``concurrent.futures.ThreadPoolExecutor`` is unsuitable for two reasons. It refuses calls once
-    the main thread has ended, although other threads may still be working. And if a signal handler
-    raises an exception in its ``submit()``, a global mutex may stay locked, which blocks every
-    executor in the process.
+    the main thread has ended, although other threads may still be working. It also has a rare hang
+    in CPython 3.11 to 3.15, for which we know of no upstream issue.
 
     Any thread may call any method, and there is no mutex. Only :meth:`close` sets ``_closed``, and
     :meth:`begin` checks it again after it has queued its call.

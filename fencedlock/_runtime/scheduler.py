@@ -333,15 +333,16 @@ class Scheduler:
     def sleep(self, receive: Callable[[Mail], object]) -> None:
         """Sleep until the planned time or until mail arrives, and pass all mail to ``receive``.
 
-        The thread must not wait in ``SimpleQueue.get`` with a timeout, because that call can fail
-        to return on CPython 3.11 and 3.12. No lease would be renewed, and no loss reported.
+        The way in which this method waits works around a hang of CPython 3.11 and 3.12, which would
+        stop all renewals. ``tests/runtime/test_timed_waits.py`` enforces it. We know of no upstream
+        issue.
         """
         # An idle client may be frozen without harm, as serverless platforms do between requests.
         is_idle = self._connection_check_at is None and self.next_due() == math.inf
         self._sleeps_until = math.inf if is_idle else max(now_seconds(), self._wake_at)
         while self._mailbox.empty() and (seconds := self._wake_at - now_seconds()) > 0:
             if seconds == math.inf and not may_have_greenlets():
-                mail = self._mailbox.get()  # without a timeout, this is safe
+                mail = self._mailbox.get()
                 if mail is not None:
                     receive(mail)
                 break

@@ -910,9 +910,8 @@ class ReadyConnections(Connections):
                 "process. Pass an etcd:// URL to fencedlock.connect() instead of the client"
             )
         self._raise_if_closed()
-        # Record that gRPC is in use, although the channel belongs to etcd3. A child that C code
-        # forks from this process inherits a broken gRPC, and would abort if it connected with a
-        # URL.
+        # Record that gRPC is in use, although the channel belongs to etcd3. This avoids a crash in
+        # grpcio. See Core in grpc_process.py.
         core.use()
         return self._client.channel
 

@@ -68,10 +68,8 @@ _do_nothing: Final = "".format
 class _InterruptibleCondition(threading.Condition):
     """A condition that runs no Python code, and therefore no signal handler, during a call.
 
-    gRPC guards each channel with a ``threading.Condition``. If a signal handler raises an exception
-    at the start of ``Condition.__exit__``, the mutex stays locked, and every later call on the
-    channel blocks forever, in every thread. A handler that runs in ``notify_all`` blocks those
-    calls until it returns, although it may be waiting for one of them to release a lock.
+    It replaces the ``threading.Condition`` with which gRPC guards each channel. This works around a
+    hang of all calls on that channel, seen with grpcio 1.86. We know of no upstream issue.
 
     This class uses the C methods of the underlying lock, and polls instead of notifying. gRPC waits
     only while it closes the channel, and always in a loop.
@@ -132,9 +130,9 @@ def make_interruptible(channel: object) -> None:
 def _replace_plugin_lookup() -> None:
     """Let gRPC's calls look up the observability plugin without running Python code.
 
-    The original lookup runs under the channel's mutex, and takes a second mutex that an exception
-    from a signal handler can leave locked. That mutex only prevents the registration of a second
-    plugin, so calls do not need it.
+    This works around a hang in the original lookup, seen with grpcio 1.86. We know of no upstream
+    issue. The mutex of the original only prevents the registration of a second plugin, so calls do
+    not need it.
 
     This is the adapter for gRPC's private ``get_plugin`` and ``_OBSERVABILITY_PLUGIN``. It does
     nothing if there are no such names.
@@ -156,8 +154,7 @@ _LAZY_MODULES = ("grpc._channel", "grpc._simple_stubs", "grpc.experimental")
 def _import_lazy_modules() -> None:
     """Import the modules that gRPC would otherwise import during a call.
 
-    If an exception from a signal handler aborts an import, the module's import lock may stay
-    locked. Every other thread that needs the module then blocks forever.
+    This works around a rare hang of imports in CPython 3.11 to 3.15. We know of no upstream issue.
     """
     for name in _LAZY_MODULES:
         try:
@@ -206,7 +203,7 @@ def load_grpc() -> Any:
     return grpc
 
 
-# --- forks: gRPC survives a fork only while it does nothing
+# --- forks
 
 
 class Gate:
@@ -293,7 +290,9 @@ class Forkable(Protocol):
 class Core:
     """What this process knows about gRPC Core, the C library with its threads and global state.
 
-    gRPC Core starts with the first channel and shuts down shortly after the last one is closed.
+    gRPC Core starts with the first channel and shuts down shortly after the last one is closed. Its
+    support for forks is limited (gRPC issue 15334). The hooks of this class work around crashes and
+    hangs that we have seen with grpcio 1.86.
 
     Only the methods of this class change its fields. Any thread may call them, and there is no
     mutex, because each change is a single assignment or a single call of a built-in container.
@@ -356,7 +355,7 @@ class Core:
     def keep_inherited(self, channels: Iterable[object]) -> None:
         """In a forked child, keep the parent's open channels from ever being destroyed.
 
-        To close such a channel, gRPC would wait for threads that do not exist in the child.
+        This avoids a hang in grpcio. See :class:`Core`.
         """
         self._inherited_channels.extend(channels)
 
@@ -427,8 +426,8 @@ def _wait_for_threads_to_end(give_up_at: float) -> bool:
 def _grpc_is_alive() -> bool:
     """Return True while gRPC has threads, or if the threads cannot be listed.
 
-    gRPC ends its threads shortly after its last channel is closed. If the process forks during that
-    shutdown, the child inherits a half-destroyed gRPC and may hang.
+    gRPC ends its threads shortly after its last channel is closed. Waiting for them avoids a hang
+    in grpcio. See :class:`Core`.
     """
     try:
         return any(

@@ -88,8 +88,8 @@ def _ranges_for(claim: Claim) -> tuple[_Range, ...]:
 def _read(session: EtcdSession, ranges: list[_Range], give_up_at: float) -> dict[_Range, _Reading]:
     """Read these ranges, in as few requests as possible.
 
-    etcd 3.5 before 3.5.5 can crash on a read-only transaction (etcd issue 14110). An empty nested
-    transaction, which never runs, makes etcd treat the request as a write. It adds no revision.
+    Do not simplify the request: its form works around a crash of etcd 3.5.0 to 3.5.6 (etcd issues
+    14110 and 14891). The request adds no revision.
     """
     readings = {}
     for start in range(0, len(ranges), MAX_OPERATIONS):

@@ -6,7 +6,7 @@ import select
 import socket
 import sys
 
-# A WMI query crashes the process. The module platform does without WMI if this import fails.
+# This works around a crash of Python under Wine 8.0. We know of no upstream issue.
 sys.modules["_wmi"] = None  # type: ignore[assignment]
 
 # Wine refuses these socket options, which Windows has had since version 10.
@@ -14,9 +14,9 @@ for option in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"):
     delattr(socket, option)
     socket.__all__.remove(option)
 
-# Wine's server may crash, and all processes with it, if one thread closes a socket while another
-# one is using it. The proxy of the tests does that all the time. Its sockets have no timeout, and
-# those of the package have one, so the package's calls are passed on unchanged.
+# The wrappers below work around a crash of the server of Wine 8.0. We know of no upstream issue.
+# The sockets of the tests' proxy have no timeout, and those of the package have one, so the
+# package's calls are passed on unchanged.
 _not_closing = _thread.RLock()
 
 
