@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -167,19 +165,3 @@ def test_an_unknown_argument_is_a_type_error() -> None:
     for make in (fencedlock.connect, fencedlock.configure):
         with pytest.raises(TypeError, match="has no argument 'tll'"):
             make("redis://localhost", tll=3)  # type: ignore[call-arg]
-
-
-ENDED = """
-import fencedlock, signal, sys
-assert fencedlock.asyncio.Lock
-fencedlock.configure(sys.argv[1], exit_on_sigterm=True)
-with fencedlock.RLock(sys.argv[2]):
-    signal.raise_signal(signal.SIGTERM)
-"""
-
-
-def test_exit_on_sigterm_releases_held_locks(
-    server: RedisServer, client: fencedlock.Client, name: str
-) -> None:
-    assert subprocess.run([sys.executable, "-c", ENDED, server.url, name]).returncode == 143
-    assert not client.inspect(name).locked

@@ -99,3 +99,31 @@ def test_a_multiprocessing_child_releases_its_locks_at_exit(
         child.join(20)
     assert child.exitcode == 0
     assert server.leftovers(name) == set()
+
+
+ENDED = """
+import fencedlock, signal, sys
+assert fencedlock.asyncio.Lock
+fencedlock.configure(sys.argv[1], exit_on_sigterm=True)
+with fencedlock.RLock(sys.argv[2]):
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_exit_on_sigterm_releases_held_locks(
+    server: LockServer, client: fencedlock.Client, name: str
+) -> None:
+    assert subprocess.run([sys.executable, "-c", ENDED, server.url, name]).returncode == 143
+    assert not client.inspect(name).locked
+
+
+WITH_OWN_HANDLER = """
+import fencedlock, signal, sys
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+fencedlock.configure("memory://", exit_on_sigterm=True)
+signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_exit_on_sigterm_keeps_an_existing_handler() -> None:
+    assert subprocess.run([sys.executable, "-c", WITH_OWN_HANDLER]).returncode == 7
