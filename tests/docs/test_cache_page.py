@@ -83,7 +83,9 @@ class Outage:
 
     def begin(self) -> None:
         if isinstance(self._server, EtcdServer) and not self.is_silent:
-            self._server.ctl("defrag")  # saves the last writes, which a killed etcd 3.5.1 can lose
+            # This saves the last writes, which a killed etcd 3.5.1 can lose. Do not use "defrag",
+            # which is unsafe before etcd 3.5.6 (etcd pull request 14730).
+            self._server.ctl("compact", "--physical", "1")
         (self._server.freeze if self.is_silent else self._server.kill)()
         self.began_at = time.monotonic()
 
