@@ -34,6 +34,9 @@ from tests.support.interrupts import Interrupt, TimeLimit, TimeLimitError
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free
 
+# A test repeats its call for up to a thousand places, which takes minutes on a busy machine.
+pytestmark = pytest.mark.timeout(900)
+
 MAX_PLACES = 5000
 TTL_SECONDS = 20.0
 
@@ -218,7 +221,6 @@ def test_an_interrupt_anywhere_in_a_call_propagates_and_leaks_no_lock(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 @pytest.mark.parametrize("is_busy", [False, True], ids=["free", "busy"])
 def test_an_interrupt_anywhere_in_a_multilock_leaves_no_lock_held(

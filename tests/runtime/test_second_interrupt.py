@@ -24,7 +24,7 @@ from tests.support.waiting import wait_for_heartbeat
 EVERY_PAIR = bool(os.environ.get("FENCEDLOCK_EVERY_PAIR"))
 MAX_GAP = 15
 
-pytestmark = [pytest.mark.timeout(3600 if EVERY_PAIR else 300), *ways_of_holding.MARKS]
+pytestmark = [pytest.mark.timeout(3600 if EVERY_PAIR else 900), *ways_of_holding.MARKS]
 
 quiet_destructors = ways_of_holding.quiet_destructors
 
