@@ -155,6 +155,16 @@ def test_a_master_for_client_object_follows_a_failover(
         connect(sentinel.slave_for(service.name))
     with pytest.raises(ConfigurationError, match="master_for"):
         connect(sentinel)
+
+
+@pytest.mark.skipif(
+    "force_master_ip" not in inspect.signature(redis.sentinel.Sentinel).parameters,
+    reason="this version of redis-py has no force_master_ip",
+)
+def test_a_master_for_client_object_keeps_its_forced_address(
+    service: SentinelService, connect: Connect
+) -> None:
+    hosts = [("127.0.0.1", sentinel.port) for sentinel in service.sentinels]
     forced = redis.sentinel.Sentinel(hosts, force_master_ip="127.0.0.2")
     with pytest.raises(fencedlock.BackendUnavailableError, match=r"127\.0\.0\.2"):
         connect(forced.master_for(service.name)).ping()
