@@ -51,7 +51,7 @@ SKIPPED: dict[str, tuple[str, ...]] = {
     LUA: (
         "tests/simulation/test_redis_store.py",
         "tests/simulation/test_simulation.py::*[[]*redis*]",
-        "*::test_tokens_of_forgotten_names_increase_despite_clock_jumps",
+        "tests/backends/redis/test_redis_key_expiry.py::*clock*",
     ),
     EMBEDDED: (
         "tests/backends/test_embedded*.py",
