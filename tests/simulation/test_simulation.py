@@ -24,7 +24,7 @@ MAX_PLANT_RUNS = 100
 FIRST_SEEDS = {
     "depth of another": "81",
     "release of any hold": "13",
-    "renewal from the answer": "13",
+    "renewal from the answer": "69",
 }
 """The first seed for bugs that show up in only one of dozens of runs. The default is 1.
 
