@@ -24,6 +24,7 @@ from fencedlock._platform import liveness
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewProxy, NewRedis, NewServer
 from tests.support.forks import fork_in_python
+from tests.support.logs import messages_except_pauses
 from tests.support.proxy import HOLD_AND_CUT
 from tests.support.servers import RedisServer, ServerProcess, free_port
 from tests.support.waiting import eventually
@@ -69,7 +70,7 @@ def assert_told(connect: Connect, caplog: pytest.LogCaptureFixture) -> Callable[
                 with pytest.raises(fencedlock.BackendError, match=words):
                     call(client)
         for noise in ("lease", "notifications", "removal of a waiter"):
-            assert noise not in caplog.text
+            assert noise not in " ".join(messages_except_pauses(caplog))
 
     return check
 
@@ -311,7 +312,7 @@ def test_only_a_holder_logs_about_leases(
             with pytest.raises(fencedlock.BackendUnavailableError, match="can't connect"):
                 client.RLock("x").acquire(timeout=0.3)
         assert "Retrying until" in caplog.text
-        assert "lease" not in caplog.text
+        assert "lease" not in " ".join(messages_except_pauses(caplog))
         with pytest.raises(fencedlock.BackendUnavailableError):
             holder.RLock("x").acquire(timeout=0.1)
         assert "until their leases expire" in caplog.text

@@ -24,6 +24,7 @@ import redis
 import fencedlock
 from fencedlock._backends.embedded import server as embedded
 from tests.support.fixture_types import Connect
+from tests.support.logs import messages_except_pauses
 from tests.support.servers import any_redis_server, find_redis_server, has_redis_server
 from tests.support.waiting import eventually
 
@@ -284,7 +285,7 @@ def test_close_logs_nothing_after_the_folder_was_rejected(
     with pytest.raises(fencedlock.ConfigurationError, match="private folder of this user"):
         calls[caller]()
     client.close()
-    assert not caplog.messages
+    assert not messages_except_pauses(caplog)
 
 
 def test_file_times_are_refreshed_to_protect_against_tmp_cleaners(

@@ -18,6 +18,7 @@ import fencedlock.asyncio
 from fencedlock import Client, LockLostError, NotOwnedError, assert_held, exclusive, limited
 from fencedlock._core.capabilities import Feature
 from fencedlock.testing import lose
+from tests.support.logs import messages_except_pauses
 from tests.support.waiting import eventually, is_free
 
 Decorator = Callable[..., Callable[[Any], Any]]
@@ -132,7 +133,7 @@ def test_an_async_generator_holds_from_its_first_item_to_the_end_of_its_cleanup(
     token = asyncio.run(main())
     eventually(lambda: is_free(client, name), timeout=5)  # before the lease could expire
     assert cleanups == [(token, True)]
-    assert not caplog.text
+    assert not messages_except_pauses(caplog)
 
 
 def test_a_lost_lease_ends_the_generator_at_its_next_item(
@@ -396,7 +397,7 @@ def test_a_cleanup_after_the_release_of_a_shared_hold_is_logged(
         yield 1
 
     assert alone()(lambda: list(numbers()))() == [1]
-    assert not caplog.text
+    assert not messages_except_pauses(caplog)
     stream = numbers()
     alone()(lambda: next(stream))()
     stream.close()

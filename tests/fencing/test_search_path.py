@@ -13,6 +13,7 @@ from psycopg import errors
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from tests.fencing.stores import STORES, TABLES, Database, Store
+from tests.support.logs import messages_except_pauses
 
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 FENCE = PostgreSQLFence()
@@ -192,7 +193,7 @@ def test_a_protected_table_requires_a_check_in_its_own_fence_table(
     FENCE.create(db)
     FENCE.protect(db, "accounts")
     write(db, FENCE, NEW)
-    assert not caplog.text
+    assert not messages_except_pauses(caplog)
     run(db, "SET search_path = bob, public")
     FENCE.create(db)
     assert "another schema has a table of that name" in caplog.text

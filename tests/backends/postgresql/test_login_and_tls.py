@@ -18,6 +18,7 @@ from tests.backends.test_urls import SECRET, everything_told
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewContender
+from tests.support.logs import messages_except_pauses
 from tests.support.postgresql_programs import give_to_server
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.servers import RedisServer, free_port
@@ -33,7 +34,7 @@ AssertTold = Callable[[str, str], None]
 
 
 def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+    return messages_except_pauses(caplog, logging.WARNING)
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ import pytest
 
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.fixture_types import Connect, NewContender
+from tests.support.logs import messages_except_pauses
 from tests.support.postgresql_servers import PgBouncerServer
 from tests.support.waiting import eventually, queue_up
 
@@ -98,7 +99,7 @@ def test_waiters_are_notified_if_listen_works_and_poll_otherwise(
         if listen_url and not is_notified:
             eventually(lambda: "Set listen_url= to a URL of the same database" in caplog.text)
         else:
-            assert not caplog.text
+            assert not messages_except_pauses(caplog)
     assert waiter.answer()
 
 

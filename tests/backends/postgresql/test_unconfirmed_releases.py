@@ -28,6 +28,7 @@ from tests.backends.postgresql.databases import (
 from tests.backends.postgresql.helpers import QUIET, crash
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
+from tests.support.logs import messages_except_pauses
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.programs import ROOT
 from tests.support.proxy import HOLD, LOSE_REPLY
@@ -161,7 +162,7 @@ def test_a_repeated_release_does_not_affect_the_next_holder(
         eventually(lambda: not pending(client))
         assert database.sql(rows) == before
     assert_released(client)
-    assert not caplog.text
+    assert not messages_except_pauses(caplog)
 
 
 def test_a_confirmation_that_hangs_does_not_delay_renewals(

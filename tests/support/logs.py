@@ -1,0 +1,19 @@
+"""Helpers for tests that check the log."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+
+def messages_except_pauses(
+    caplog: pytest.LogCaptureFixture, level: int = logging.NOTSET
+) -> list[str]:
+    """Return the messages of ``level`` or above, without the warning that this process was paused.
+
+    On a busy machine, any test can be paused for a second, for example by a garbage collection. A
+    test that expects an empty log must therefore allow that warning.
+    """
+    messages = [record.getMessage() for record in caplog.records if record.levelno >= level]
+    return [message for message in messages if "this process was paused" not in message]
