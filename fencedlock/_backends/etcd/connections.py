@@ -500,8 +500,8 @@ class Connections:
 
         The first attempt goes to the current endpoint, and each failure moves on to the next
         endpoint. There are as many attempts as endpoints, or ``attempts`` if that is more. An
-        attempt does not count if it failed because of an expired token, a fork or an idle
-        connection. An exception from a signal handler propagates unchanged.
+        attempt does not count if it failed because of an expired token, a new leader, a fork or an
+        idle connection. An exception from a signal handler propagates unchanged.
         """
         reset_if_forked()
         began_at = now_seconds()
@@ -549,13 +549,15 @@ class Connections:
         return self.round_trips.timeout(give_up_at)
 
     def _has_changed(self, error: _RpcError, auth_token: str | None, forks: int) -> bool:
-        """Return True if the call failed because of an expired token or a fork.
+        """Return True if the call failed because of an expired token, a new leader or a fork.
 
         Such a call is retried, and the failed attempt does not count.
         """
         if auth_token is not None and self._token_expired(error):
             self._forget_token(auth_token)
             return True
+        if error.details() == "etcdserver: leader changed":
+            return True  # A member fails its pending reads as soon as it knows the new leader.
         return forks != self._forks
 
     def _raise_if_last(

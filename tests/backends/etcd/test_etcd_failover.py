@@ -60,8 +60,22 @@ def test_doctor_reports_an_unavailable_cluster_member(
     main(["doctor", "--url", cluster.members[0].url])
     assert "issue 15247" in capsys.readouterr().out, "it finds the others by itself"
     cluster.members[0].kill()
+    cluster.leader()  # An election can take longer than the timeout of a request.
     assert main(["doctor", "--url", cluster.url]) == 1
     assert capsys.readouterr().out.count("a member of the cluster is unavailable") == 1
+
+
+@pytest.mark.slow
+def test_a_read_during_an_election_returns_once_there_is_a_leader(
+    cluster: EtcdCluster, connect: Connect, name: str
+) -> None:
+    """etcd fails pending reads when the leader changes, and this client has no other endpoint."""
+    leader = cluster.leader()
+    follower = next(member for member in cluster.members if member is not leader)
+    client = connect(follower.url, ttl=600, socket_timeout=60, outage_timeout=60)
+    with client.Lock(name):
+        leader.kill()
+        assert client.inspect(name).locked
 
 
 @pytest.mark.slow
