@@ -603,7 +603,8 @@ def form_cluster(nodes: Sequence[RedisServer]) -> None:
     def is_whole(node: RedisServer) -> bool:
         with node.node_client() as raw:
             info = str(raw.execute_command("CLUSTER", "INFO"))
-            return "cluster_state:ok" in info and f"cluster_known_nodes:{len(nodes)}" in info
+        # Without cluster-require-full-coverage, the state is "ok" even while slots are missing.
+        return "cluster_state:ok" in info and f"cluster_slots_ok:{SLOTS}" in info
 
     wait_for(lambda: all(is_whole(node) for node in nodes), "the nodes do not find each other")
 
