@@ -35,7 +35,10 @@ def test_all_releases_during_an_outage_are_retried(
     for lock in locks:
         lock.release()
     wire.rule = lambda request: None
-    eventually(lambda: not remote._state.scheduler.cleanups)
+    cleanups = remote._state.scheduler.cleanups
+    # The total time depends on the machine, so only a lack of progress fails the test.
+    for count in range(len(locks), 0, -1):
+        eventually(lambda: len(cleanups) < count)  # noqa: B023 - called in this iteration
     eventually(lambda: not list(client.locks(name)))
 
 

@@ -464,6 +464,9 @@ def test_a_signal_handler_can_acquire_in_the_middle_of_a_notification(
             with theirs:
                 waiter = pool.submit(visit, lock)
                 eventually(lambda: any(each.wakeup for each in client._state.registered_claims()))
+            # The stream may be readable because of a message from the previous round. Redis has
+            # sent the new notification by the time that it responds to another request.
+            theirs.locked()
             eventually(lambda: is_readable(stream.descriptor))
             handler = Handler(number, handle)
             handler.run(partial(stream.read_until, Wakeup(), now_seconds(), to_the_end=True))
