@@ -38,6 +38,9 @@ LINUX_NAMES = {
 LINUX_C_FUNCTIONS = {"prctl", "unshare", "setns", "gettid"}
 LINUX_FOLDERS = ("/proc/", "/sys/", "/dev/shm/", "/run/user/")
 
+MODULES_THAT_SEE_MACOS = {"multiprocessing.context", "multiprocessing.heap"}
+"""On macOS, the first chooses the start method "spawn", and the second does not use /dev/shm."""
+
 _STANDARD_LIBRARY = (os.path.dirname(os.__file__), "<frozen ")  # noqa: PTH120
 
 
@@ -65,9 +68,8 @@ class _Sys(ModuleType):
     @property
     def platform(self) -> str:
         caller = sys._getframe(1)
-        # There, the platform decides that the default start method is "spawn".
-        chooses_start_method = caller.f_globals.get("__name__") == "multiprocessing.context"
-        return "darwin" if chooses_start_method or _is_ours(caller) else "linux"
+        sees_macos = caller.f_globals.get("__name__") in MODULES_THAT_SEE_MACOS
+        return "darwin" if sees_macos or _is_ours(caller) else "linux"
 
 
 class _WithoutLinuxFolders:
