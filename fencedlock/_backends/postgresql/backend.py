@@ -194,7 +194,7 @@ class PostgreSQLBackend(Backend):
     def close(self, timeout_seconds: float) -> None:
         deadline = Deadline(timeout_seconds)
         self._unconfirmed.finish(deadline)
-        self._server.pool.close(deadline.left())
+        self._server.pool.close()
         self._server.listening.close(deadline.left())
         self._unconfirmed.wait(deadline)
 

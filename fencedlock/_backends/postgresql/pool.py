@@ -361,13 +361,18 @@ class Pool:
         """Treat all further requests as urgent, so that no slow request holds up the releases."""
         self._is_closing = True
 
-    def close(self, timeout_seconds: float) -> None:
-        """Close all connections, and cancel the requests that are in progress."""
+    def close(self) -> None:
+        """Close all connections, and cancel the requests that are in progress.
+
+        The cancellations have a time limit of their own, because an exiting process may have used
+        up its time while it waited for these requests. The garbage collector closes a client
+        without preparing for it, and must not wait.
+        """
         self._is_closed = True
         for loan in self._queued():
             loan.wakeup.wake()
         self.discard_idle()
-        deadline = Deadline(min(timeout_seconds, LAST_CANCEL_SECONDS))
+        deadline = Deadline(LAST_CANCEL_SECONDS if self._is_closing else 0.0)
         for connection in self._connections():
             connection.cancel(deadline.left())
         for slot in self._slots:

@@ -138,6 +138,35 @@ def test_an_exiting_process_cancels_its_pending_requests(
     eventually(lambda: not waiting_commits(server), 20)
 
 
+RELEASE_IN_THE_BACKGROUND = """
+import asyncio, sys, fencedlock.asyncio
+
+client = fencedlock.connect(sys.argv[1], socket_timeout=60, ttl=3600)
+lock = fencedlock.asyncio.Lock("x", client=client)
+asyncio.run(lock.acquire())
+input("acquired\\n")
+lock.release(keep=60)  # Without a running loop, the heartbeat sends the request.
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
+def test_an_exiting_process_cancels_a_request_that_has_used_up_the_time_for_closing(
+    kind: str, own_server: Callable[..., Any]
+) -> None:
+    server = own_server(any_postgresql() if kind == "direct" else kind)
+    command = [sys.executable, "-c", RELEASE_IN_THE_BACKGROUND, server.url]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, cwd=ROOT) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == "acquired\n"
+        require_standby(server)
+        print(file=process.stdin, flush=True)
+        eventually(lambda: waiting_commits(server))
+    assert process.returncode == 0
+    eventually(lambda: not waiting_commits(server), 20)
+
+
 @pytest.mark.parametrize("change", ["release", "keep", "renew", "force_release"])
 def test_a_commit_that_waits_for_the_standby_does_not_block_notify(
     change: str, start: NewPostgreSQL, connect: Connect, contender: NewContender
