@@ -20,6 +20,7 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._platform.threads import is_service_thread
 from fencedlock._runtime import local_queues, thread_driver
 from fencedlock._runtime.scheduler import CONNECTION_CHECK_SECONDS, Scheduler
 from tests.support.contenders import Contender, visit
@@ -53,6 +54,22 @@ def _no_timers(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(thread_driver, "FIRST_SLEEP_SECONDS", 600)
     monkeypatch.setattr(local_queues, "CHECK_SECONDS", 600)
     monkeypatch.setattr(client._state, "takes_over", False)
+
+
+@pytest.fixture
+def _undisturbed_batches(_no_timers: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps the heartbeat away from the backlog until the test calls ``end_batches()``.
+
+    A periodic check that runs in the middle of a release finds no holder, and sends the next waiter
+    to the server. That is safe, but a test that expects an exact token would fail.
+    """
+    fill = local_queues.LocalQueue.fill
+
+    def fill_unless_periodic(queue: local_queues.LocalQueue) -> None:
+        if local_queues.BATCH_SECONDS == 0 or not is_service_thread():
+            fill(queue)
+
+    monkeypatch.setattr(local_queues.LocalQueue, "fill", fill_unless_periodic)
 
 
 @pytest.fixture
@@ -92,6 +109,7 @@ def queued_at_the_server(client: Client) -> list[Claim]:
     return [claim for claim in client._state.registered_claims() if claim.issued is not None]
 
 
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_two_threads_pass_the_lock_without_the_server(client: Client, name: str) -> None:
     lock, turns = client.RLock(name), 8
     tokens: list[int] = []
@@ -111,7 +129,7 @@ def test_two_threads_pass_the_lock_without_the_server(client: Client, name: str)
     assert tokens == list(range(tokens[0], tokens[0] + turns))
 
 
-@pytest.mark.usefixtures("_no_timers")  # a waiter that wakes between two holds ends the batch
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
     client: Client, connect: Connect, backend: LockServer, name: str
 ) -> None:
@@ -128,6 +146,7 @@ def test_a_batch_has_16_tokens_and_then_another_process_has_its_turn(
     assert not client._state.queues._by_key
 
 
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_a_waiter_at_the_server_is_overtaken_by_only_one_batch(
     client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,6 +179,7 @@ def test_a_batch_ends_on_timeout_a_different_ttl_renewal_or_nesting(
     assert int(heir.ask("token", name)) >= int(first) + 16
 
 
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_a_passed_hold_can_be_renewed_nested_and_lost(
     client: Client, name: str, join_backlog: JoinBacklog
 ) -> None:
@@ -175,6 +195,7 @@ def test_a_passed_hold_can_be_renewed_nested_and_lost(
 
 
 @pytest.mark.needs(Feature.DETACH)
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_a_passed_hold_is_attached_with_its_own_token(
     client: Client, name: str, join_backlog: JoinBacklog
 ) -> None:
@@ -185,6 +206,7 @@ def test_a_passed_hold_is_attached_with_its_own_token(
         assert int(token) == int(first) + 1
 
 
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_all_holders_of_a_lost_batch_are_notified(
     client: Client, name: str, join_backlog: JoinBacklog, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -266,6 +288,7 @@ def test_a_release_may_be_interrupted_anywhere(
 
 
 @pytest.mark.parametrize("end", ["nothing", "cancel before", "cancel after", "timeout"])
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_tasks_pass_the_lock_past_a_cancelled_or_timed_out_waiter(
     end: str, client: Client, name: str
 ) -> None:
@@ -295,7 +318,7 @@ def test_tasks_pass_the_lock_past_a_cancelled_or_timed_out_waiter(
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-@pytest.mark.usefixtures("_no_timers")
+@pytest.mark.usefixtures("_undisturbed_batches")
 def test_a_lock_passed_to_a_blocked_event_loop_is_released(
     is_lost: bool, client: Client, name: str
 ) -> None:
