@@ -13,6 +13,7 @@ import fencedlock
 from fencedlock import LockLostError, NotOwnedError
 from fencedlock._api.handle import handle_of
 from fencedlock._core.capabilities import Feature
+from fencedlock._platform.threads import is_service_thread
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.support.async_waiting import eventually
 from tests.support.servers import LockServer
@@ -249,17 +250,30 @@ def test_only_one_of_two_concurrent_attach_calls_succeeds(
 
 
 def test_attach_can_be_retried_after_a_cancelled_attach(
-    client: fencedlock.Client, name: str
+    client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    bound_class = type(client._state.entry(name).bound)
+    acquire = bound_class.acquire
+    cancelled = threading.Event()
+
+    def respond_after_cancellation(*arguments: Any) -> Any:
+        """If a request's thread finishes first, ``attach()`` can return without suspending."""
+        response = acquire(*arguments)
+        if is_service_thread():
+            cancelled.wait(60)
+        return response
+
     async def main() -> None:
         lock = RLock(name, client=client)
         await lock.acquire()
         secret = await lock.detach(ttl=60)
+        monkeypatch.setattr(bound_class, "acquire", respond_after_cancellation)
         task = asyncio.create_task(lock.attach(secret))
         await asyncio.sleep(0)
         asyncio.get_running_loop().call_soon(task.cancel)
         with pytest.raises(asyncio.CancelledError):
             await task
+        cancelled.set()
 
         async def attaches() -> bool:
             try:

@@ -259,9 +259,11 @@ def test_locks_work_with_uvloop_and_eager_tasks(
                 await waiting(Lock(name, client=client), 10)
             await asyncio.gather(*visits)
             assert order == list(range(10))
-            task = asyncio.ensure_future(RLock(name, client=client).acquire())
+            rlock = RLock(name, client=client)
+            task = asyncio.ensure_future(rlock.acquire())
             await asyncio.sleep(0)
-            task.cancel()
+            if not task.cancel():  # the server responded before the task had to suspend
+                await rlock.release()
             await asyncio.wait((task,))
             lock = Lock(name, client=client)
             assert await lock.acquire(timeout=5)
