@@ -604,6 +604,8 @@ class Hold:
     """
     _lease_operation: int = 0
     """The operation that last changed the lease length."""
+    _acknowledged_operation: int = 0
+    """The latest operation that a successful renewal has carried to the server."""
     _last_update: HoldUpdate | None = None
     """The update that was last put into a request. None if nothing has changed since the grant."""
 
@@ -877,6 +879,7 @@ class Hold:
         with STATE_MUTEX:
             if operation >= self._lease_operation:
                 self.deadline = deadline
+            self._acknowledged_operation = max(self._acknowledged_operation, operation)
             self.unconfirmed = None
             if self.state is not _HELD:
                 self.happened(LeaseEvent.RENEWED)
@@ -963,6 +966,11 @@ class Hold:
         if sent is None:
             return self.operation == 0 and self.depth == 1
         return self.operation == sent.operation and self.depth == sent.depth
+
+    @property
+    def is_acknowledged(self) -> bool:
+        """True if the server is known to have the current depth and lease length."""
+        return self.is_synced and self._acknowledged_operation == self.operation
 
     # --- what the user has learned
 

@@ -249,7 +249,7 @@ class Heartbeat:
         if not holds:
             return
         lease_seconds = min(hold.pace_seconds for hold in holds)
-        operations = [hold.operation for hold in holds]
+        operations = [hold.next_update().operation for hold in holds]
         responses = state.backend.renew(holds, self._timeout_seconds(holds, lease_seconds))
         now = now_seconds()
         for hold, response, operation in zip(holds, responses, operations, strict=True):

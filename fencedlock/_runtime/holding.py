@@ -294,8 +294,8 @@ def released_nested(state: ClientState, hold: Hold) -> None:
 
 
 def sync_depth(state: ClientState, hold: Hold) -> None:
-    """Send the depth of a hold to the server now, if it has changed."""
-    if not hold.is_synced and hold.state is LeaseState.HELD:
+    """Send the depth of a hold to the server now, unless the server is known to have it."""
+    if not hold.is_acknowledged and hold.state is LeaseState.HELD:
         try:
             _send_renewal(state, hold, state.release_seconds(hold.lease_seconds))
         except FencedLockError:
@@ -351,7 +351,7 @@ def _send_renewal(
     because the heartbeat will send the same data. Nothing is retried after ``deadline``, or after
     the outage timeout.
     """
-    operation = hold.operation
+    operation = hold.next_update().operation
     began_at = now_seconds()
     give_up_at = began_at + timeout_seconds
     attempts = 0

@@ -91,6 +91,20 @@ def test_info_reports_the_depth_and_only_the_last_release_unlocks(
     assert second.answer() is True
 
 
+def test_info_reports_a_depth_that_the_heartbeat_is_still_sending(
+    client: fencedlock.Client, name: str
+) -> None:
+    lock = client.RLock(name)
+    with lock:
+        hold = handle_of(lock).own_hold()
+        with lock:
+            hold.next_update()  # the heartbeat has built a request, which has not arrived yet
+            assert lock.info().count == 2
+        hold.next_update()
+        assert lock.info().count == 1
+        assert hold.is_acknowledged  # so the next info() does not renew the lease
+
+
 def test_a_waiter_that_times_out_leaves_the_queue(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
