@@ -209,13 +209,15 @@ def test_an_attached_lock_stays_held_after_a_lost_renew_response(
     """An attached hold has its own lease, separate from the client's lease with the same TTL."""
     first = client.RLock(name)
     first.acquire()
-    lock = connect(wire.url, ttl=4, socket_timeout=0.5).RLock(name)
+    lock = connect(wire.url, ttl=12, socket_timeout=2).RLock(name)
     lock.attach(first.detach())
     wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
     with pytest.raises(fencedlock.BackendUnavailableError):
         lock.renew()
     wire.rule = lambda request: None
-    assert client.RLock(name).acquire(timeout=6) is False
+    is_taken_over = client.RLock(name).acquire(timeout=15)
+    lock.ensure_held()  # first, because its error gives the reason for a loss
+    assert not is_taken_over
     lock.release()
 
 
