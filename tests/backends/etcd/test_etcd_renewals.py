@@ -217,7 +217,7 @@ def test_an_attached_lock_stays_held_after_a_lost_renew_response(
     wire.rule = lambda request: None
     is_taken_over = client.RLock(name).acquire(timeout=15)
     lock.ensure_held()  # first, because its error gives the reason for a loss
-    assert not is_taken_over
+    assert is_taken_over is False
     lock.release()
 
 
