@@ -150,6 +150,8 @@ class Pool:
         while True:
             slot = self._take_slot(loan)
             self._check(slot)
+            if slot.connection is not None and not loan.is_urgent:
+                loan.restart()  # A pause of this process must not shorten the server's time.
             try:
                 return slot.connection or self._connect(slot, loan)
             except BackendError:

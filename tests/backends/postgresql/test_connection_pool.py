@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -105,6 +107,31 @@ def test_a_renewal_waits_for_a_quick_request_instead_of_opening_a_connection(
         pool.give_back(request)
     assert taken.result() is connection
     pool.give_back(renewal)
+
+
+@pytest.mark.slow
+def test_a_pause_before_a_request_is_sent_does_not_count_against_the_server(
+    postgresql: PostgreSQLLockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Checking a connection releases the GIL, which another thread may then keep for long."""
+    from fencedlock._backends.postgresql.connection import Connection
+
+    timeout_seconds = 3
+    pauses = {threading.get_ident(): timeout_seconds}
+    is_alive = Connection.is_alive
+
+    def is_alive_after_a_pause(connection: Connection) -> bool:
+        time.sleep(pauses.pop(threading.get_ident(), 0))
+        return is_alive(connection)
+
+    with closing(postgresql.proxy()) as link, connect(link.url, ttl=60) as client:
+        client.ping()
+        link.round_trip_seconds = 0.3
+        monkeypatch.setattr(Connection, "is_alive", is_alive_after_a_pause)
+        lock = client.Lock(name)
+        assert lock.acquire(timeout=timeout_seconds)
+        assert not pauses
+        lock.release()
 
 
 def test_a_renewal_does_not_wait_for_a_handshake_that_hangs(
