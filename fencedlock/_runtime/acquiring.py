@@ -277,7 +277,7 @@ class Acquisition(ABC):
                 await self.sleep(claim, seconds, at_server=False)
 
     # Every acquisition runs this method, so it is not split into further calls.
-    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:  # noqa: C901
+    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:  # noqa: C901, PLR0912
         """Request the lock until the server responds. With ``join``, join its queue if it is busy.
 
         Raises:
@@ -319,6 +319,16 @@ class Acquisition(ABC):
                     used_seconds = min(seconds, now_seconds() - asked_at)
                     outage_seconds = max(outage_seconds, SLOW_RETRY_FACTOR * used_seconds)
                     self.raise_if_ended()
+                    continue
+                if (
+                    retries is None
+                    and isinstance(error, BackendUnavailableError)
+                    and self._repeats_last_request(claim, error, asked_at)
+                ):
+                    self.raise_if_ended()
+                    _add_lock_name(error, claim)
+                    retries = Retries(claim.give_up_at, outage_seconds)
+                    retries.failed(error, now_seconds())  # to be raised if the repeat fails too
                     continue
                 _record_failure(state, claim, error, asked_at)
                 if not isinstance(error, BackendUnavailableError) or is_final(error):
@@ -362,6 +372,19 @@ class Acquisition(ABC):
             return state.silence_seconds
         seconds_left = claim.queue.give_up_at(claim, state.outage_timeout) - now_seconds()
         return min(state.silence_seconds, max(seconds_left, MIN_REQUEST_SECONDS))
+
+    def _repeats_last_request(
+        self, claim: Claim, error: BackendUnavailableError, asked_at: float
+    ) -> bool:
+        """Return True if the caller's time has run out, but the server responded in the meantime.
+
+        Such a failure does not show an outage. A pause of this process, or the callers ahead of
+        this one, may have used up the time of the request. See decision 42.
+        """
+        if is_final(error) or claim.grant is not None or now_seconds() < claim.give_up_at:
+            return False
+        backend = self.state.backend
+        return backend.responded_at(backend.server_of(claim.bound)) > asked_at
 
     def _outage_poll_at(self) -> float:
         """Return when a waiter polls the server, if keepalives would reveal an outage too late."""
@@ -508,11 +531,15 @@ def _record_failure(
         record_attempt(error, sent=was_sent(error), asked_at=asked_at)
     if isinstance(error, BackendUnavailableError) and not state.closed:
         state.outage.began(error, state.backend.server_of(claim.bound))
+    _add_lock_name(error, claim)
+    if isinstance(error, BackendUnavailableError) and claim.queue and not is_final(error):
+        claim.queue.failed(claim, error)
+
+
+def _add_lock_name(error: FencedLockError, claim: Claim) -> None:
     if isinstance(error, BackendError) and error.lock is None:
         add_context(error, lock=claim.bound.name, owner=claim.id)
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
-    if isinstance(error, BackendUnavailableError) and claim.queue and not is_final(error):
-        claim.queue.failed(claim, error)
 
 
 def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:

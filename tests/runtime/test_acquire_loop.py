@@ -16,7 +16,7 @@ from fencedlock._api.handle import handle_of
 from fencedlock._core import claims, retries
 from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
-from fencedlock._core.retries import SLOW_SECONDS
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, SLOW_SECONDS
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime import acquiring, client_state
 from fencedlock._runtime.acquiring import Acquisition
@@ -283,6 +283,45 @@ def test_an_unavailable_server_is_retried_until_the_timeout(begin: Begin) -> Non
     with pytest.raises(BackendUnavailableError) as caught:
         driver.step(4)
     assert caught.value is error
+
+
+class TestRequestThatOutlastsTheTimeout:
+    @pytest.fixture
+    def driver(self, begin: Begin, monkeypatch: pytest.MonkeyPatch) -> Driver:
+        """An acquisition with a timeout of 1 s, whose server keeps responding to other callers."""
+        driver = begin(timeout=1)
+        monkeypatch.setattr(driver.state.backend, "responded_at", lambda _server: driver.now)
+        return driver
+
+    def test_it_is_repeated_if_the_server_has_responded(self, driver: Driver) -> None:
+        step = driver.step(1, BackendUnavailableError("late"))
+        assert step == Send(join=False, timeout_at=1 + MIN_REQUEST_SECONDS)
+        assert not driver.state.outage.since
+        assert driver.end(1.25, Busy()) is None
+
+    def test_its_error_is_raised_if_the_repeat_fails_too(self, driver: Driver) -> None:
+        assert isinstance(driver.step(1, BackendUnavailableError("late")), Send)
+        with pytest.raises(BackendUnavailableError, match="lock 'x': late"):
+            driver.step(1.5, BackendUnavailableError("not sent"))
+        assert driver.state.outage.since
+
+    def test_it_is_not_repeated_if_a_notification_has_granted_the_lock(
+        self, driver: Driver
+    ) -> None:
+        driver.step(0, queued(0, recheck_at=0.5))
+        assert isinstance(driver.step(0.5), Send)
+        driver.state.notify(driver.claim.id, 1000, abandoned=False)
+        assert driver.end(1, BackendUnavailableError("late")) is not None
+
+    def test_it_is_not_repeated_after_an_earlier_failure(self, driver: Driver) -> None:
+        assert isinstance(driver.step(0.25, BackendUnavailableError("refused")), Pause)
+        assert isinstance(driver.step(0.5), Send)
+        with pytest.raises(BackendUnavailableError):
+            driver.step(1, BackendUnavailableError("late"))
+
+    def test_it_is_not_repeated_if_the_server_is_silent(self, begin: Begin) -> None:
+        with pytest.raises(BackendUnavailableError):
+            begin(timeout=1).step(1, BackendUnavailableError("late"))
 
 
 def test_acquire_without_a_timeout_retries_until_outage_timeout(begin: Begin) -> None:
