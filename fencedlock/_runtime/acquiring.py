@@ -383,6 +383,8 @@ class Acquisition(ABC):
         """
         if is_final(error) or claim.grant is not None or now_seconds() < claim.give_up_at:
             return False
+        if claim.give_up_at - asked_at >= 2 * MIN_REQUEST_SECONDS:
+            return False  # The request already had the time for two attempts.
         backend = self.state.backend
         return backend.responded_at(backend.server_of(claim.bound)) > asked_at
 

@@ -288,8 +288,8 @@ def test_an_unavailable_server_is_retried_until_the_timeout(begin: Begin) -> Non
 class TestRequestThatOutlastsTheTimeout:
     @pytest.fixture
     def driver(self, begin: Begin, monkeypatch: pytest.MonkeyPatch) -> Driver:
-        """An acquisition with a timeout of 1 s, whose server keeps responding to other callers."""
-        driver = begin(timeout=1)
+        """An acquisition with a short timeout, whose server keeps responding to others."""
+        driver = begin(timeout=0.75)
         monkeypatch.setattr(driver.state.backend, "responded_at", lambda _server: driver.now)
         return driver
 
@@ -321,7 +321,15 @@ class TestRequestThatOutlastsTheTimeout:
 
     def test_it_is_not_repeated_if_the_server_is_silent(self, begin: Begin) -> None:
         with pytest.raises(BackendUnavailableError):
-            begin(timeout=1).step(1, BackendUnavailableError("late"))
+            begin(timeout=0.75).step(1, BackendUnavailableError("late"))
+
+    def test_it_is_not_repeated_if_it_had_a_whole_second(
+        self, begin: Begin, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        driver = begin(timeout=1)
+        monkeypatch.setattr(driver.state.backend, "responded_at", lambda _server: driver.now)
+        with pytest.raises(BackendUnavailableError):
+            driver.step(1, BackendUnavailableError("late"))
 
 
 def test_acquire_without_a_timeout_retries_until_outage_timeout(begin: Begin) -> None:
