@@ -376,7 +376,7 @@ class Acquisition(ABC):
     def _repeats_last_request(
         self, claim: Claim, error: BackendUnavailableError, asked_at: float
     ) -> bool:
-        """Return True if the caller's time has run out, but the server responded in the meantime.
+        """Return True if a short request has outlasted the caller's time on a responding server.
 
         Such a failure does not show an outage. A pause of this process, or the callers ahead of
         this one, may have used up the time of the request. See decision 42.
@@ -385,8 +385,7 @@ class Acquisition(ABC):
             return False
         if claim.give_up_at - asked_at >= 2 * MIN_REQUEST_SECONDS:
             return False  # The request already had the time for two attempts.
-        backend = self.state.backend
-        return backend.responded_at(backend.server_of(claim.bound)) > asked_at
+        return self.state.has_responded_since(claim.bound, asked_at)
 
     def _outage_poll_at(self) -> float:
         """Return when a waiter polls the server, if keepalives would reveal an outage too late."""

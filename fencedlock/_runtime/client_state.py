@@ -345,9 +345,13 @@ class ClientState:
 
     def is_only_slow(self, bound: BoundLock | None, asked_at: float, seconds: float) -> bool:
         """Return True if the server still responded in the second half of a failed call's time."""
-        server = None if bound is None else self.backend.server_of(bound)
         halfway_at = min(asked_at + seconds, now_seconds()) - seconds / 2
-        return self.backend.responded_at(server) > halfway_at
+        return self.has_responded_since(bound, halfway_at)
+
+    def has_responded_since(self, bound: BoundLock | None, since: float) -> bool:
+        """Return True if the server of the lock has responded after this local time."""
+        server = None if bound is None else self.backend.server_of(bound)
+        return self.backend.responded_at(server) > since
 
     def ask(self, bound: BoundLock | None, request: Callable[[float], _T]) -> _T:
         """Make a request that is safe to repeat, and let ``outage_timeout`` limit the wait."""
