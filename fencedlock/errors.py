@@ -123,9 +123,9 @@ class LockLostError(FencedLockError, RuntimeError):
       them.
     - Writes without a token check may conflict with the writes of the new holder.
 
-    If a fence in this process has accepted the token, releasing a lost lock logs a warning instead
-    of raising this exception. An exception would suggest that your committed writes had failed, and
-    a retry would then repeat them.
+    The release of a lost lock raises this exception even if a fence has accepted the token, because
+    the library can't know whether all your writes were checked. If they are, create the lock with
+    ``raise_on_release_error=False``, and the release logs the loss instead.
 
     You must still release a lost lock before you can acquire it again. A ``with`` statement does
     that for you. See :doc:`/howto/lost-locks`.

@@ -12,7 +12,10 @@ import fencedlock
 from fencedlock.fencing.sqlite import SQLiteFence
 
 fence = SQLiteFence()
-lock = fencedlock.FairLock("invoice-numbers", ttl=2)
+# Every write is checked, so a loss after the commit is not an error.
+lock = fencedlock.FairLock(
+    "invoice-numbers", ttl=2, raise_on_release_error=False
+)
 
 
 def connect(database):

@@ -32,8 +32,9 @@ class BaseLock:
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
+        raise_on_release_error: bool = True,
     ) -> None:
-        spec = LockSpec(name, self._kind, client, ttl, max_hold, on_lost)
+        spec = LockSpec(name, self._kind, client, ttl, max_hold, on_lost, raise_on_release_error)
         self._handle = self._handle_class(self, spec)
 
     @property

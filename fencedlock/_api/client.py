@@ -176,7 +176,8 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
+                See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -188,7 +189,8 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
+                See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -200,7 +202,8 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
+                See :class:`fencedlock.RLock`.
 
         Returns:
             A new lock object. The lock is not acquired yet.
@@ -215,7 +218,8 @@ class Client(BaseClient):
         Args:
             name: The name of the semaphore.
             value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
+                See :class:`fencedlock.RLock`.
 
         Returns:
             A new semaphore object.
@@ -230,7 +234,8 @@ class Client(BaseClient):
         Args:
             name: The name of the semaphore.
             value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
+                See :class:`fencedlock.RLock`.
 
         Returns:
             A new semaphore object.
@@ -244,7 +249,8 @@ class Client(BaseClient):
 
         Args:
             name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
+                See :class:`fencedlock.RLock`.
 
         Returns:
             A new read-write lock object.
@@ -260,7 +266,8 @@ class Client(BaseClient):
             name: The name of the election.
             candidate: A label that other instances see, such as this instance's address. By
                 default, they see its host name, process ID and thread ID.
-            **options: Any of ``ttl``, ``max_hold`` and ``on_lost``. See :class:`fencedlock.RLock`.
+            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
+                See :class:`fencedlock.RLock`.
 
         Returns:
             A new election object, which is not campaigning yet.

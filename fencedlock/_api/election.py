@@ -157,10 +157,12 @@ class BaseElection(Primitive, Generic[_Term]):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
+        raise_on_release_error: bool = True,
     ) -> None:
         if not isinstance(candidate, str):
             raise TypeError(f"candidate must be a str, not {type(candidate).__name__}")
-        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, on_lost))
+        spec = LockSpec(name, self._kind, client, ttl, max_hold, on_lost, raise_on_release_error)
+        super().__init__(spec)
         self.candidate: str = candidate
         self._candidacy: Candidacy[_Term] = Candidacy(self._spec)
 
@@ -190,6 +192,8 @@ class Election(BaseElection[Term]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid.

@@ -42,7 +42,7 @@ from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
 from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import acquire_nested, released_nested, renew
+from fencedlock._runtime.holding import acquire_nested, raise_unless_none, released_nested, renew
 from fencedlock._runtime.loss import raise_if_lost, report_lost
 from fencedlock._runtime.owners import Dropped, HandleOwner, current_owner
 from fencedlock._runtime.scheduler import Collected
@@ -200,6 +200,7 @@ class Handle:
             binding.max_hold_seconds,
             self.spec.kind.fair,
             self.permit_request,
+            self.spec.raise_on_release_error,
         )
 
     @property
@@ -612,7 +613,7 @@ class CallerOwned(Handle):
                 raise self.nested_keep_error(hold.depth)
             if hold.remove_level():
                 settings.entry.entered.set((claim_id, max(0, own_depth - 1)))
-                released_nested(settings.state, hold)
+                raise_unless_none(released_nested(settings, hold))
                 return
         release(settings, hold, keep_seconds)
 

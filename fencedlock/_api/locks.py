@@ -422,6 +422,10 @@ class RLock(CallerOwnedLock, DetachableLock):
             limit.
         on_lost: Called as ``on_lost(lock, reason)`` if the lease is lost. ``reason`` is a message
             that explains why. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`LockLostError`. Use this only if a :term:`fence` checks every write that
+            the lock protects. :meth:`ensure_held` and nested acquisitions still raise the error.
+            Defaults to True. The name comes from redis-py. See :ref:`retry-after-loss`.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -490,6 +494,8 @@ class FairLock(RLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -527,6 +533,8 @@ class Lock(ObjectOwnedLock, DetachableLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid.

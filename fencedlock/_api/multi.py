@@ -20,6 +20,7 @@ from fencedlock._api.lock_group import (
 )
 from fencedlock._api.locks import BlockingLock
 from fencedlock._api.statement import ExitWatch, WithStatement, acquire_watched, leave
+from fencedlock._core.failures import add_as_note
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
@@ -333,7 +334,6 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         try:
             self.release()
         except FencedLockError as ours:
-            if error is None:
+            if not add_as_note(ours, error):
                 raise
-            error.add_note(f"the release also failed: {ours}")
         raise_if_rolled_back(in_doubt(holds, error), error)

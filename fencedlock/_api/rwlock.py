@@ -218,6 +218,8 @@ class RWLock(BaseRWLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
@@ -247,6 +249,7 @@ class RWLock(BaseRWLock):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
+        raise_on_release_error: bool = True,
     ) -> None:
         self.write: WriteLock = WriteLock(
             name,
@@ -254,6 +257,7 @@ class RWLock(BaseRWLock):
             ttl=ttl,
             max_hold=max_hold,
             on_lost=on_lost,
+            raise_on_release_error=raise_on_release_error,
         )
         self.read: ReadLock = self.write._read  # noqa: SLF001 - a class of this module
         super().__init__(handle_of(self.read).spec)

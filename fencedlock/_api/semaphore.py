@@ -28,6 +28,7 @@ from fencedlock._api.spec import LockKind, LockSpec, Primitive
 from fencedlock._api.statement import Within, WithStatement, acquire_and_finish, enter
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold
+from fencedlock._core.failures import add_as_note
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
@@ -108,8 +109,10 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
+        raise_on_release_error: bool = True,
     ) -> None:
-        super().__init__(LockSpec(name, self._kind, client, ttl, max_hold, on_lost))
+        spec = LockSpec(name, self._kind, client, ttl, max_hold, on_lost, raise_on_release_error)
+        super().__init__(spec)
         self._counter = Counter(self._spec, value)
         self._ledger: Ledger[_Permit] = Ledger()
 
@@ -229,6 +232,8 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
@@ -333,9 +338,8 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
             _release_all(self._take_back(1, entered))
             watches.clear()  # after an interrupt before this line, the heartbeat releases
         except FencedLockError as ours:
-            if error is None:
+            if not add_as_note(ours, error):
                 raise
-            error.add_note(f"the release also failed: {ours}")
 
     def value(self) -> int:
         """Fetch the number of free permits from the server.
@@ -365,6 +369,8 @@ class BoundedSemaphore(Semaphore):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.

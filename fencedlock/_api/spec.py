@@ -11,7 +11,7 @@ from fencedlock._api.base_client import BaseClient, ClientForLock, state_of
 from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.route import Route, route_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import checked_max_hold, checked_name, checked_ttl
+from fencedlock._core.checks import checked_flag, checked_max_hold, checked_name, checked_ttl
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.state_mutex import STATE_MUTEX
@@ -26,6 +26,10 @@ class LockOptions(TypedDict, total=False):
     ttl: float | timedelta | None
     max_hold: float | timedelta | None
     on_lost: LossCallback | None
+    raise_on_release_error: bool
+
+
+_DEFAULT_OPTIONS = LockOptions(ttl=None, max_hold=None, on_lost=None, raise_on_release_error=True)
 
 
 class CallbackBinder(Protocol):
@@ -100,6 +104,7 @@ class LockSpec:
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
+        raise_on_release_error: bool = True,
     ) -> None:
         if client is not None and not isinstance(client, BaseClient):
             raise ConfigurationError(
@@ -111,6 +116,9 @@ class LockSpec:
         self.name: str = checked_name(name)
         self.ttl: float | None = None if ttl is None else checked_ttl(ttl)
         self.on_lost: LossCallback | None = on_lost
+        self.raise_on_release_error: bool = checked_flag(
+            "raise_on_release_error", raise_on_release_error
+        )
         self.max_hold: float | None = checked_max_hold(max_hold, self.ttl)
         self._required: RequiredFeature | None = None
         if kind.permit_request is not None:
@@ -146,17 +154,17 @@ class LockSpec:
     def options(self, cls: type) -> dict[str, Any]:
         """Return the :class:`LockOptions` with which ``cls`` creates the same lock again.
 
-        An option that is None is included too, because a subclass may have another default. It is
-        left out only if the subclass does not accept it.
+        An option that has its default value is included too, because a subclass may have another
+        default. It is left out only if the subclass does not accept it.
         """
-        options = {"ttl": self.ttl, "max_hold": self.max_hold, "on_lost": self.on_lost}
+        options = {name: getattr(self, name) for name in _DEFAULT_OPTIONS}
         parameters = inspect.signature(cls).parameters
         if inspect.Parameter.VAR_KEYWORD in [each.kind for each in parameters.values()]:
             return options
         return {
             name: value
             for name, value in options.items()
-            if value is not None or name in parameters
+            if value is not _DEFAULT_OPTIONS.get(name) or name in parameters
         }
 
     def pickled_options(self, cls: type) -> dict[str, Any]:

@@ -28,11 +28,12 @@ from typing import TYPE_CHECKING, Protocol
 from fencedlock._api.handle import Handle, HasHandle, handle_of
 from fencedlock._api.wrong_statement import refuses_async_with
 from fencedlock._core.claims import Hold
+from fencedlock._core.failures import add_as_note
 from fencedlock._core.leases import LeaseState
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import raise_unless_none, unless_checked
-from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
+from fencedlock._runtime.holding import raise_unless_none
+from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
 from fencedlock._runtime.owners import Caller, Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, NotOwnedError
@@ -235,7 +236,7 @@ def leave(
             hold = None
         elif entered is not None and handle.was_replaced(entered):
             hold = entered
-            raise_unless_none(unless_checked(entered, lost_error(entered)))
+            raise_unless_none(handle.settings.error_of_release(entered))
         else:
             if watches and hold is not None:
                 watches[0].hold = hold  # Condition.wait() has acquired the lock anew
@@ -247,9 +248,8 @@ def leave(
             lock.release()  # an interrupt came before the release began
             is_done = True
         _post_if_not_owned(watches, ours)
-        if error is None or not isinstance(ours, FencedLockError):
+        if not isinstance(ours, FencedLockError) or not add_as_note(ours, error):
             raise
-        error.add_note(f"the release also failed: {ours}")
     finally:
         if watches and (is_done or (hold is not None and hold.removed_levels != removed)):
             watches[0].hold = None

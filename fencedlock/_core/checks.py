@@ -121,6 +121,13 @@ def checked_keep(keep: float | timedelta, setting: str = "keep") -> float:
     return checked_seconds(setting, keep, 0.0, MAX_TTL_SECONDS)
 
 
+def checked_flag(name: str, value: bool) -> bool:
+    """Check an option that must be True or False, so that None can't turn a safeguard off."""
+    if not isinstance(value, bool):
+        raise ConfigurationError(f"{name} must be True or False, not {value!r:.80}")
+    return value
+
+
 def refuse_unknown(
     called: str, given: Iterable[str], known: Collection[str], advice: Mapping[str, str]
 ) -> None:

@@ -15,6 +15,7 @@ from fencedlock.errors import (
     BackendUnavailableError,
     ConfigurationError,
     FencedLockError,
+    LockLostError,
 )
 
 _Error = TypeVar("_Error", bound=FencedLockError)
@@ -65,6 +66,18 @@ def add_context(
         error.token = token
     if owner is not None:
         error.owner = owner
+
+
+def add_as_note(failure: FencedLockError, error: BaseException | None) -> bool:
+    """Add the failure of a release to the exception that ends its ``with`` block.
+
+    Returns False if the caller has to raise the failure instead. Python discards the GeneratorExit
+    that closes a generator, so a loss in a note on that exception would reach nobody.
+    """
+    if error is None or (isinstance(error, GeneratorExit) and isinstance(failure, LockLostError)):
+        return False
+    error.add_note(f"the release also failed: {failure}")
+    return True
 
 
 def record_attempt(error: FencedLockError, *, sent: bool, asked_at: float | None = None) -> None:

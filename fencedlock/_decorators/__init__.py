@@ -32,7 +32,7 @@ from fencedlock._api.permits import MAX_VALUE, BasePermit
 from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.semaphore import Permit, Semaphore
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import checked_keep, in_seconds
+from fencedlock._core.checks import checked_flag, checked_keep, in_seconds
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
@@ -61,6 +61,7 @@ class LimitOptions(TypedDict, total=False):
     client: Client | None
     ttl: float | timedelta | None
     max_hold: float | timedelta | None
+    raise_on_release_error: bool
 
 
 class Options(LimitOptions, total=False):
@@ -108,6 +109,7 @@ def exclusive(
     client: Client | None = None,
     ttl: float | timedelta | None = None,
     max_hold: float | timedelta | None = None,
+    raise_on_release_error: bool = True,
 ) -> Any:
     """Decorate a function so that only one call runs at a time, across all processes and hosts.
 
@@ -120,7 +122,8 @@ def exclusive(
 
     A generator or an asynchronous generator holds the lock from the request for its first item
     until it is exhausted, closed or garbage-collected. Any thread or task may advance it. If the
-    lease is lost, the request for the next item raises the error. See :doc:`/howto/streams`.
+    lease is lost, you still get the item that the generator was producing. The next request, or
+    closing the generator, raises the error. See :doc:`/howto/streams`.
 
     Args:
         name: The name of the lock. A parameter name in braces, as in ``"reports/{day}"``, is
@@ -146,6 +149,9 @@ def exclusive(
             ``ttl``, or to ``max_hold`` if that is shorter.
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
+        raise_on_release_error: If False, a call that has lost its lease logs the loss and returns
+            its result. Use this only if a :term:`fence` checks every write. A generator still
+            raises :class:`LockLostError` at the request for its next item. Defaults to True.
 
     Returns:
         A decorator for a function, a method or a generator function, with or without ``async``.
@@ -176,6 +182,7 @@ def exclusive(
         "client": client,
         "ttl": ttl,
         "max_hold": max_hold,
+        "raise_on_release_error": checked_flag("raise_on_release_error", raise_on_release_error),
         "at_least_seconds": at_least_seconds,
     }
 
@@ -212,6 +219,7 @@ def limited(
     client: Client | None = None,
     ttl: float | timedelta | None = None,
     max_hold: float | timedelta | None = None,
+    raise_on_release_error: bool = True,
 ) -> Any:
     """Decorate a function so that at most ``value`` calls run at a time, across all hosts.
 
@@ -239,6 +247,9 @@ def limited(
             ``ttl``, or to ``max_hold`` if that is shorter.
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
+        raise_on_release_error: If False, a call that has lost its lease logs the loss and returns
+            its result. Use this only if a :term:`fence` checks every write. A generator still
+            raises :class:`LockLostError` at the request for its next item. Defaults to True.
 
     Returns:
         A decorator for a function, a method or a generator function, with or without ``async``.
@@ -265,10 +276,16 @@ def limited(
     """
     raise_if_no_name(name, "limited")
     checked_count("value", value, 0, MAX_VALUE)
+    settings: dict[str, Any] = {
+        "client": client,
+        "ttl": ttl,
+        "max_hold": max_hold,
+        "raise_on_release_error": checked_flag("raise_on_release_error", raise_on_release_error),
+    }
 
     def make(name: str, shape: _Shape) -> Any:
         cls = import_module("fencedlock.asyncio").Semaphore if shape.is_async else Semaphore
-        permit = cls(name, value, client=client, ttl=ttl, max_hold=max_hold).permit()
+        permit = cls(name, value, **settings).permit()
         is_nested_call = not shape.is_generator and handle_of(permit).outer_hold() is not None
         return _SharedPermit() if is_nested_call else permit
 

@@ -17,7 +17,8 @@ from fencedlock._runtime.holding import (
     raise_unless_none,
     release_lost,
 )
-from fencedlock.errors import LockLostError, NotOwnedError
+from fencedlock._runtime.loss import lost_error
+from fencedlock.errors import NotOwnedError
 
 _SECRET_BYTES = 32
 
@@ -48,12 +49,10 @@ def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
 
 def raise_if_not_detachable(state: ClientState, hold: Hold) -> None:
     """Raise LockLostError or NotOwnedError if the hold has ended."""
-    if hold.state is not LeaseState.HELD or now_seconds() >= hold.deadline:
-        try:
-            raise_unless_none(release_lost(state, hold))
-        except LockLostError:
-            hold.detaching()
-            raise
+    is_doubtful = hold.state is not LeaseState.HELD or now_seconds() >= hold.deadline
+    if is_doubtful and release_lost(state, hold):
+        hold.detaching()
+        raise lost_error(hold)
 
 
 def begin_detaching(state: ClientState, hold: Hold, lease_seconds: float) -> str:

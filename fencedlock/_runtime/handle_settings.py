@@ -9,7 +9,8 @@ from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._runtime.callbacks import CallbackSource
 from fencedlock._runtime.client_state import ClientState, LockEntry
-from fencedlock._runtime.loss import report_lost
+from fencedlock._runtime.loss import error_of_release, report_lost
+from fencedlock.errors import LockLostError
 
 
 class HandleSettings:
@@ -31,6 +32,7 @@ class HandleSettings:
         "lease_seconds",
         "max_hold_seconds",
         "permit_request",
+        "raise_on_release_error",
         "release_seconds",
         "request_seconds",
         "state",
@@ -44,7 +46,8 @@ class HandleSettings:
         lease_seconds: float,
         max_hold_seconds: float | None,
         fair: bool,
-        permit_request: PermitRequest | None = None,
+        permit_request: PermitRequest | None,
+        raise_on_release_error: bool,
     ) -> None:
         self.handle: weakref.ref[CallbackSource] = weakref.ref(handle)
         self.state: ClientState = entry.state
@@ -56,6 +59,7 @@ class HandleSettings:
         self.release_seconds: float = entry.state.release_seconds(lease_seconds)
         self.fair: bool = fair
         self.permit_request: PermitRequest | None = permit_request
+        self.raise_on_release_error: bool = raise_on_release_error
         self.latest: Hold | None = None
         """The most recent hold that was acquired through this handle."""
         self.superseded: dict[int, Hold] = {}
@@ -70,6 +74,10 @@ class HandleSettings:
             return False
         self.latest = hold
         return True
+
+    def error_of_release(self, hold: Hold) -> LockLostError | None:
+        """Return the error for the release of a lost hold, or log it if the user wants no error."""
+        return error_of_release(hold, raises=self.raise_on_release_error)
 
     def supersede(self, previous: Hold | None, acquirer: Owner) -> None:
         """Record that ``acquirer`` has got the lock for a handle that owns its holds.

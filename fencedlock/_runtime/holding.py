@@ -20,6 +20,7 @@ from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, Renew
 from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.handle_settings import HandleSettings
 from fencedlock._runtime.loss import (
     lost_error,
     raise_if_lost,
@@ -122,39 +123,31 @@ def error_of_response(
     return lost_error(hold)
 
 
-def release_lost(state: ClientState, hold: Hold) -> LockLostError | None:
-    """If the lease has ended, forget the hold and return the error for its release. No I/O.
+def release_lost(state: ClientState, hold: Hold) -> bool:
+    """If the lease has ended, forget the hold and return True. No I/O.
 
     Raises:
         NotOwnedError: The hold has already been released.
     """
+    if not _is_lost(state, hold):
+        return False
+    forget(state, hold)
+    if hold.claim.backend_state.unanswered:  # an old request may still be in flight
+        release_later(state, hold)
+    elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
+        # The server may have missed a request to shorten the lease, or may have executed renewals
+        # whose responses were lost.
+        clean_up(state, hold, partial(hold.bound.force_release, hold.server_token))
+    return True
+
+
+def _is_lost(state: ClientState, hold: Hold) -> bool:
+    """Return True if the lease has ended. Raises NotOwnedError if the hold has been released."""
     try:
         raise_if_lost(state, hold)
-    except LockLostError as error:
-        forget(state, hold)
-        if hold.claim.backend_state.unanswered:  # an old request may still be in flight
-            release_later(state, hold)
-        elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
-            # The server may have missed a request to shorten the lease, or may have executed
-            # renewals whose responses were lost.
-            clean_up(state, hold, partial(hold.bound.force_release, hold.server_token))
-        return error
-    return None
-
-
-def unless_checked(hold: Hold, error: LockLostError | None) -> LockLostError | None:
-    """Return the error of a release, but only log it if a fence has accepted the hold's token.
-
-    In that case an error would suggest that the work had failed, and a retry would do it twice.
-    """
-    if error is None or not hold.checked:
-        return error
-    text = (
-        "%s. Committed writes that a fence accepted are valid: do not repeat them. A write that "
-        "raised StaleTokenError was not applied: to retry it, acquire the lock again"
-    )
-    logger.warning(text, error)
-    return None
+    except LockLostError:
+        return True
+    return False
 
 
 def raise_unless_none(error: LockLostError | None) -> None:
@@ -281,16 +274,13 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
     return True
 
 
-def released_nested(state: ClientState, hold: Hold) -> None:
-    """Complete a release that has removed one of several levels. No I/O.
-
-    Raises:
-        LockLostError: The lease has ended.
-    """
+def released_nested(settings: HandleSettings, hold: Hold) -> LockLostError | None:
+    """Complete a release that has removed one of several levels, and return its error. No I/O."""
     is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
-    if is_doubtful and not hold.checked:
-        raise_if_lost(state, hold)
-    state.scheduler.sync_soon(hold)
+    if is_doubtful and _is_lost(settings.state, hold):
+        return settings.error_of_release(hold)
+    settings.state.scheduler.sync_soon(hold)
+    return None
 
 
 def sync_depth(state: ClientState, hold: Hold) -> None:

@@ -30,6 +30,11 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 
 _HELD = LeaseState.HELD  # looking up a member of an enum is slow
 
+_REVIEW_WRITES = (
+    "Transactions that committed after a fence had checked the token are valid, so do not repeat "
+    "them. Review any other writes"
+)
+
 
 def raise_if_lost(state: ClientState, hold: Hold) -> None:
     """Check that a hold is still valid, without I/O.
@@ -52,7 +57,19 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
 
 def lost_error(hold: Hold) -> LockLostError:
     """Return the error for a lost hold."""
-    return _lost_error(hold, "Review any writes that did not check the token")
+    return _lost_error(hold, _REVIEW_WRITES)
+
+
+def error_of_release(hold: Hold, *, raises: bool) -> LockLostError | None:
+    """Return the error for the release of a lost hold. Unless ``raises`` is true, only log it."""
+    if not raises:
+        logger.warning("%s", str(lost_error(hold)))
+        return None
+    return _lost_error(
+        hold,
+        f"{_REVIEW_WRITES}. If a fence checks all your writes, pass raise_on_release_error=False "
+        "to the lock to log this error instead",
+    )
 
 
 def _lost_error(hold: Hold, advice: str) -> LockLostError:
@@ -74,16 +91,13 @@ def in_doubt(holds: Iterable[Hold | None], error: BaseException | None) -> list[
 
     ``error`` is the exception with which their ``with`` statement ends, if there is one.
     """
-    return [hold for hold in holds if hold is not None and _is_in_doubt(hold, error)]
-
-
-def _is_in_doubt(hold: Hold, error: BaseException | None) -> bool:
-    if hold.transaction is None:
-        return False
-    if error is not None:
-        return hold.transaction.is_disconnect(error)
-    # The commit may follow the statement. With other writes, an error would invite repeating them.
-    return hold.state is LeaseState.LOST and not hold.has_other_writes
+    if error is None:
+        return []
+    return [
+        hold
+        for hold in holds
+        if hold is not None and hold.transaction and hold.transaction.is_disconnect(error)
+    ]
 
 
 def raise_if_rolled_back(holds: list[Hold], error: BaseException | None) -> None:

@@ -11,7 +11,6 @@ from fencedlock._core.claims import KEPT, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import holding
 from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
@@ -24,10 +23,8 @@ from fencedlock._runtime.holding import (
     raise_unless_none,
     release_in_background,
     release_lost,
-    unless_checked,
 )
 from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
-from fencedlock._runtime.loss import lost_error
 from fencedlock._runtime.withdrawing import (
     WITHDRAW_SECONDS,
     give_up,
@@ -35,7 +32,7 @@ from fencedlock._runtime.withdrawing import (
     withdraw_later,
     withdraw_seconds,
 )
-from fencedlock.errors import LockLostError, NotOwnedError
+from fencedlock.errors import NotOwnedError
 
 # Looking up a member of an enum is slow, and every release needs these.
 _HELD = LeaseState.HELD
@@ -185,17 +182,17 @@ class Release:
 
 
 def release(
-    state: ClientState, session: Session | None, hold: Hold, keep_seconds: float
+    settings: HandleSettings, session: Session | None, hold: Hold, keep_seconds: float
 ) -> Release:
     """End a hold at its outermost release, and begin to send the request.
 
     Without a ``session``, the heartbeat sends the request. The lock stays closed to everybody for
     ``keep_seconds`` afterwards.
     """
-    if hold.state is not _HELD or now_seconds() >= hold.deadline:
-        lost = release_lost(state, hold)
-        if lost is not None:
-            return Release.ended(unless_checked(hold, lost))
+    state = settings.state
+    is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
+    if is_doubtful and release_lost(state, hold):
+        return Release.ended(settings.error_of_release(hold))
     pending = Release(session)
     try:
         if keep_seconds:
@@ -206,7 +203,7 @@ def release(
             release_in_background(state, hold)
             pending.end(None)
         else:
-            on_response = partial(_finish_release, state, hold, pending)
+            on_response = partial(_finish_release, settings, hold, pending)
             session.calls.release(hold, state.release_seconds(hold.lease_seconds), on_response)
     except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
         hold.state = _RELEASED
@@ -216,23 +213,17 @@ def release(
 
 
 def _finish_release(
-    state: ClientState, hold: Hold, pending: Release, response: ReleaseResponse | BaseException
+    settings: HandleSettings,
+    hold: Hold,
+    pending: Release,
+    response: ReleaseResponse | BaseException,
 ) -> None:
     error = None
     try:
-        if finish_release(state, hold, response):
-            error = unless_checked(hold, lost_error(hold))
+        if finish_release(settings.state, hold, response):
+            error = settings.error_of_release(hold)
     finally:
         pending.end(error)  # even if a log handler has raised an exception
-
-
-def released_nested(state: ClientState, hold: Hold) -> Release:
-    """Complete a release that has removed one of several levels. The result has already ended."""
-    try:
-        holding.released_nested(state, hold)
-    except LockLostError as error:
-        return Release.ended(error)
-    return Release.ended(None)
 
 
 async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:

@@ -39,9 +39,7 @@ from fencedlock._runtime.holding import (
     raise_unless_none,
     release_in_background,
     release_lost,
-    unless_checked,
 )
-from fencedlock._runtime.loss import lost_error
 from fencedlock._runtime.owners import HasClaim, this_thread
 from fencedlock._runtime.withdrawing import displace, give_up
 from fencedlock.errors import (
@@ -232,8 +230,10 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
     """
     state = settings.state
     name = settings.entry.name
-    if hold.state is not _HELD or now_seconds() >= hold.deadline:
-        raise_unless_none(unless_checked(hold, release_lost(state, hold)))
+    is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
+    if is_doubtful and release_lost(state, hold):
+        raise_unless_none(settings.error_of_release(hold))
+        return
     in_progress = this_thread.owner.in_progress
     interrupted = in_progress[name] if name in in_progress else None  # noqa: SIM401 - no call
     try:
@@ -253,7 +253,7 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         elif name in in_progress:
             del in_progress[name]
     if is_lost:
-        raise_unless_none(unless_checked(hold, lost_error(hold)))
+        raise_unless_none(settings.error_of_release(hold))
 
 
 def _send_release(settings: HandleSettings, hold: Hold) -> ReleaseResponse | Exception | None:

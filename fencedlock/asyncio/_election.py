@@ -130,6 +130,8 @@ class Election(BaseElection[Term]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid.

@@ -14,16 +14,16 @@ from fencedlock._api.spec import LockKind
 from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold, Owner
+from fencedlock._core.failures import add_as_note
 from fencedlock._core.info import LockInfo
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime.acquiring import no_such_hold
 from fencedlock._runtime.detaching import detached_by
-from fencedlock._runtime.holding import acquire_nested, renew
+from fencedlock._runtime.holding import acquire_nested, released_nested, renew
 from fencedlock._runtime.task_driver import (
     Release,
     acquire,
     detach,
-    released_nested,
 )
 from fencedlock._token import FencingToken
 from fencedlock.asyncio._handles import (
@@ -74,9 +74,8 @@ class TaskLock(BaseLock):
         try:
             await leave(self)
         except FencedLockError as ours:
-            if error is None:
+            if not add_as_note(ours, error):
                 raise
-            error.add_note(f"the release also failed: {ours}")
         if hold is not None and hold.transaction is not None:
             await report_rollback([hold], error)
 
@@ -286,7 +285,7 @@ class CallerOwnedLock(TaskLock):
         if keep and hold.depth > 1:
             raise handle.nested_keep_error(hold.depth)
         if hold.remove_level():
-            return released_nested(handle.settings.state, hold)
+            return Release.ended(released_nested(handle.settings, hold))
         return end_hold(handle, hold, keep)
 
 
@@ -478,6 +477,8 @@ class RLock(CallerOwnedLock, DetachableLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -530,6 +531,8 @@ class FairLock(RLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -559,6 +562,8 @@ class Lock(ObjectOwnedLock, DetachableLock):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid.

@@ -19,6 +19,7 @@ from fencedlock._api.lock_group import (
 )
 from fencedlock._api.multi import BaseMultiLock
 from fencedlock._api.wrong_statement import refuses_with
+from fencedlock._core.failures import add_as_note
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._runtime.task_driver import Release
@@ -189,7 +190,6 @@ class MultiLock(BaseMultiLock[TaskLock]):
         try:
             await self._end_all(leave)
         except FencedLockError as ours:
-            if error is None:
+            if not add_as_note(ours, error):
                 raise
-            error.add_note(f"the release also failed: {ours}")
         await report_rollback(entered, error)

@@ -14,6 +14,7 @@ from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, timeout_of
 from fencedlock._api.semaphore import BaseSemaphore
 from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.claims import Hold, Owner
+from fencedlock._core.failures import add_as_note
 from fencedlock._runtime.enclosing import enclose
 from fencedlock._runtime.owners import current_owner
 from fencedlock._runtime.task_driver import Release
@@ -131,6 +132,8 @@ class Semaphore(BaseSemaphore[Permit]):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
@@ -238,9 +241,8 @@ class Semaphore(BaseSemaphore[Permit]):
             hold = entered[0] if entered else None
             await _release_all(self._take_back(1, hold))
         except FencedLockError as ours:
-            if error is None:
+            if not add_as_note(ours, error):
                 raise
-            error.add_note(f"the release also failed: {ours}")
 
     async def value(self) -> int:
         """Fetch the number of free permits from the server.
@@ -284,6 +286,8 @@ class BoundedSemaphore(Semaphore):
         max_hold: The maximum time to hold the lease, in seconds or as a ``timedelta``. Defaults to
             no limit.
         on_lost: Called if the lease is lost. Defaults to the client's callback.
+        raise_on_release_error: If False, the release of a lost lock logs the loss instead of
+            raising :class:`~fencedlock.LockLostError`. Defaults to True.
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.

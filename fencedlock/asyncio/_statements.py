@@ -11,8 +11,8 @@ from typing import Any, Protocol
 from fencedlock._api.handle import Handle, HasHandle, handle_of
 from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.claims import Hold
+from fencedlock._core.failures import add_as_note
 from fencedlock._platform.interrupts import Event
-from fencedlock._runtime.holding import unless_checked
 from fencedlock._runtime.loop_session import call_soon, finish
 from fencedlock._runtime.loss import in_doubt, lost_error, raise_if_rolled_back
 from fencedlock._runtime.task_driver import Release
@@ -50,7 +50,7 @@ def leave(lock: _TaskLock) -> Release:
         if entered.is_detached:
             return Release.ended(None)  # the current hold does not belong to this statement
         if handle.was_replaced(entered):
-            return Release.ended(unless_checked(entered, lost_error(entered)))
+            return Release.ended(handle.settings.error_of_release(entered))
     return lock.release()
 
 
@@ -218,12 +218,10 @@ class Cancelling:
         try:
             await self._lock.__aexit__(None, None, None)
         except LockLostError as lost:
-            if error is None:
-                raise
             if is_ours:
                 raise lost from error
-            error.add_note(f"the release also failed: {lost}")
-            return
+            if not add_as_note(lost, error):
+                raise
         if is_ours:
             raise lost_error(self._hold) from error
         await report_rollback([self._hold], error)

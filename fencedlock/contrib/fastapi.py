@@ -9,7 +9,7 @@ from typing import Any
 from fastapi import Depends, HTTPException
 
 from fencedlock._api.client import Client
-from fencedlock._core.checks import in_seconds
+from fencedlock._core.checks import checked_flag, in_seconds
 from fencedlock._token import FencingToken
 from fencedlock.asyncio import Lock
 from fencedlock.errors import AcquireTimeoutError, BackendUnavailableError, ConfigurationError
@@ -18,7 +18,11 @@ __all__ = ["fenced"]
 
 
 def fenced(
-    name: str | Callable[..., Any], *, timeout: float | timedelta = 5, client: Client | None = None
+    name: str | Callable[..., Any],
+    *,
+    timeout: float | timedelta = 5,
+    client: Client | None = None,
+    raise_on_release_error: bool = True,
 ) -> Any:
     """Create a FastAPI dependency that holds a lock while the endpoint runs.
 
@@ -33,12 +37,16 @@ def fenced(
             ``/orders/7`` and ``/orders/07`` therefore both give 7, and use the same lock.
         timeout: How long to wait for the lock, in seconds or as a ``timedelta``. Defaults to 5.
         client: The client of the lock. Defaults to the client set by :func:`fencedlock.configure`.
+        raise_on_release_error: If False, a request that has lost its lock logs the loss and gets
+            the endpoint's response, instead of raising :class:`~fencedlock.LockLostError`. Use this
+            only if a :term:`fence` checks every write. Defaults to True.
 
     Returns:
         A ``Depends`` object that gives the endpoint the :class:`~fencedlock.FencingToken`.
 
     Raises:
-        ConfigurationError: ``name`` is a string with a placeholder, such as ``"orders/{id}"``.
+        ConfigurationError: ``name`` is a string with a placeholder, such as ``"orders/{id}"``, or
+            ``raise_on_release_error`` is not a bool.
 
     Example:
         >>> from fastapi import FastAPI
@@ -55,15 +63,15 @@ def fenced(
             f"fenced() does not fill in placeholders in {name!r}: pass a function that returns "
             f"the lock name, such as def order(id: int): return f'orders/{{id}}'"
         )
+    checked_flag("raise_on_release_error", raise_on_release_error)
     named = Depends((lambda: name) if isinstance(name, str) else name)
     retry_headers = {"Retry-After": str(max(1, math.ceil(in_seconds(timeout))))}
 
     async def hold(lock_name: str = named) -> AsyncIterator[FencingToken]:
+        lock = Lock(lock_name, client=client, raise_on_release_error=raise_on_release_error)
         async with AsyncExitStack() as stack:
             try:
-                token = await stack.enter_async_context(
-                    Lock(lock_name, client=client).within(timeout)
-                )
+                token = await stack.enter_async_context(lock.within(timeout))
             except AcquireTimeoutError as error:
                 raise HTTPException(423, "the resource is locked", retry_headers) from error
             except BackendUnavailableError as error:

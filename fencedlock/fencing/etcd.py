@@ -27,7 +27,7 @@ from fencedlock.errors import (
     ConfigurationError,
     StaleTokenError,
 )
-from fencedlock.fencing._checks import accepted, checked_resource, count_refusal
+from fencedlock.fencing._checks import checked_resource, count_refusal
 
 __all__ = ["EtcdFence"]
 
@@ -176,7 +176,6 @@ class EtcdFence:
             revision = self._send(backend, token, operations)
         if revision is None:
             raise self.stale(token)
-        accepted(token)
         return revision
 
     def _send(self, backend: EtcdBackend, token: FencingToken, operations: list[Any]) -> int | None:

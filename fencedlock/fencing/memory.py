@@ -14,7 +14,7 @@ from fencedlock._platform.waits import acquire_within
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import WouldDeadlockError
-from fencedlock.fencing._checks import accepted, checked_resource, other_lock, stale_token
+from fencedlock.fencing._checks import checked_resource, other_lock, stale_token
 
 __all__ = ["MonotonicFence"]
 
@@ -135,7 +135,6 @@ class MonotonicFence:
                 guard.inside = _Entry(caller)
                 _entered.set((*entered, guard.inside))
                 self.check(token, name)
-                accepted(token)
                 yield
             finally:
                 guard.inside = inside

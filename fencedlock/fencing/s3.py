@@ -19,7 +19,6 @@ from fencedlock._platform.waits import sleep
 from fencedlock._token import FencingToken
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 from fencedlock.fencing._checks import (
-    accepted,
     checked_resource,
     other_lock,
     refuse_shared_by_slots,
@@ -195,7 +194,7 @@ class S3Fence:
 
         while True:
             try:
-                data = self._try_update(token, changed, name, unconfirmed)
+                return self._try_update(token, changed, name, unconfirmed)
             except (exceptions.ClientError, *_NETWORK_ERRORS) as error:
                 is_final = is_changing or not _is_retryable(error) or not deadline.left()
                 if is_final and not (is_unsure or (unconfirmed and _is_retryable(error))):
@@ -205,9 +204,6 @@ class S3Fence:
                 sleep(pause_seconds(min(failures, 10)))
                 failures += 1
                 is_unsure = bool(unconfirmed)
-            else:
-                accepted(token)
-                return data
 
     def _try_update(
         self,

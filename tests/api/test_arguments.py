@@ -56,7 +56,7 @@ def test_type_errors_of_client_factory_methods_name_the_class(name: str) -> None
 @every_class
 def test_the_signature_lists_every_argument(cls: Any) -> None:
     parameters = inspect.signature(cls).parameters
-    common = {"name", "client", "ttl", "max_hold", "on_lost"}
+    common = {"name", "client", "ttl", "max_hold", "on_lost", "raise_on_release_error"}
     assert parameters.keys() - {"value", "candidate"} == common
 
 

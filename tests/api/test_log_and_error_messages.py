@@ -162,7 +162,7 @@ def test_a_forced_release_is_logged_on_both_sides(
 ) -> None:
     operator = connect(server.url)
     with (
-        pytest.raises(fencedlock.LockLostError, match=r"as its holder\. Review [^.]*$"),
+        pytest.raises(fencedlock.LockLostError, match=r"as its holder\. Transactions that"),
         client.RLock(name) as token,
     ):
         operator.force_release(name)

@@ -376,16 +376,48 @@ def test_another_greenlet_does_not_share_the_hold_during_a_step(alone: Decorator
 
 
 @on_one_server
-def test_an_item_yielded_after_the_lock_is_lost_is_not_delivered(
-    alone: Decorator, name: str
+@pytest.mark.parametrize("then", ["next", "close"])
+def test_an_item_that_was_produced_after_a_loss_is_delivered_before_the_error(
+    then: str, alone: Decorator, name: str
 ) -> None:
     @alone()
     def numbers() -> Steps:
         lose(name)
         yield 1
+        pytest.fail("the generator has continued without its lock")
 
+    @alone()
+    async def async_numbers() -> AsyncGenerator[int]:
+        lose(name)
+        yield 1
+        pytest.fail("the generator has continued without its lock")
+
+    async def main() -> None:
+        stream = async_numbers()
+        assert await anext(stream) == 1
+        with pytest.raises(LockLostError):
+            await (anext(stream) if then == "next" else stream.aclose())
+
+    stream = numbers()
+    assert next(stream) == 1
     with pytest.raises(LockLostError):
-        next(numbers())
+        next(stream) if then == "next" else stream.close()
+    asyncio.run(main())
+
+
+@on_one_server
+def test_raise_on_release_error_silences_a_close_but_not_a_request_for_an_item(
+    alone: Decorator, name: str
+) -> None:
+    @alone(raise_on_release_error=False)
+    def numbers() -> Steps:
+        lose(name)
+        yield from (1, 2)
+
+    with contextlib.closing(numbers()) as stream:
+        assert next(stream) == 1
+    with pytest.raises(LockLostError):
+        list(numbers())
 
 
 @on_one_server

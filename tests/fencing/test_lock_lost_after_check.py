@@ -1,42 +1,65 @@
-"""A with block does not raise LockLostError if a fence has accepted the token before the loss."""
+"""With every fence, the release of a lost lock raises LockLostError after an accepted check."""
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Callable
+from contextlib import ExitStack
 
 import pytest
+import redis
 
-import fencedlock
-from fencedlock.fencing.memory import MonotonicFence
-from tests.support.fixture_types import ServerOf
-from tests.support.servers import LockServer
+from fencedlock import Client, LockLostError
+from fencedlock.fencing.etcd import EtcdFence
+from fencedlock.fencing.redis import RedisFence
+from tests.fencing.stores import STORES, Store
+from tests.fencing.writers import IN_PROCESS, OTHERS, each_fence, open_fence
+from tests.support.fixture_types import Connect, ServerOf
+
+ADVICE = "after a fence had checked the token are valid.*raise_on_release_error=False"
 
 
 @pytest.fixture
-def server(family: str, server_of: ServerOf) -> LockServer:
-    return server_of(family)
+def client(connect: Connect) -> Client:
+    return connect("memory://")
 
 
-@pytest.mark.parametrize("knows", [False, True])
-def test_a_loss_after_a_fence_check_is_logged_and_not_raised(
-    knows: bool, client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
+@each_fence(*STORES, *OTHERS, *IN_PROCESS)
+def test_a_loss_after_a_checked_write_is_raised(
+    kind: str, request: pytest.FixtureRequest, client: Client, name: str
 ) -> None:
-    lock = client.RLock(name)
-
-    def check_and_lose(token: fencedlock.FencingToken) -> None:
-        with MonotonicFence().guard(token):
+    with ExitStack() as stack:
+        write = open_fence(kind, request.getfixturevalue, lambda: client, stack)
+        with pytest.raises(LockLostError, match=ADVICE), client.RLock(name) as token:
+            write(token)
             client.force_release(name)
-        if knows:
-            with pytest.raises(fencedlock.LockLostError):
-                lock.renew()
 
-    async def in_a_task() -> None:
-        async with fencedlock.asyncio.RLock(name, client=client) as token:
-            check_and_lose(token)
 
-    with lock, lock as token:
-        check_and_lose(token)
-    asyncio.run(in_a_task())
-    assert caplog.text.count("a fence accepted are valid: do not repeat them") == 2
-    with pytest.raises(fencedlock.LockLostError), lock:
+@pytest.mark.parametrize("store_name", STORES)
+def test_a_loss_inside_a_checked_transaction_is_raised(
+    store_name: str, open_store: Callable[..., Store], client: Client, name: str
+) -> None:
+    store = open_store(store_name)
+    with pytest.raises(LockLostError, match=ADVICE), client.RLock(name) as token:
+        store.begin()
+        store.check(token)
+        client.force_release(name)
+        store.write(1, token)
+        store.commit()
+    assert store.read() == 1
+
+
+def test_a_loss_inside_a_checked_redis_pipeline_is_raised(
+    raw: redis.Redis, client: Client, name: str
+) -> None:
+    with pytest.raises(LockLostError), client.RLock(name) as token, raw.pipeline() as pipeline:
+        RedisFence().check(pipeline, token)
+        client.force_release(name)
+
+
+def test_a_loss_after_a_write_to_the_etcd_that_stores_the_lock_is_raised(
+    server_of: ServerOf, connect: Connect, name: str
+) -> None:
+    client = connect(server_of("etcd").url)
+    with pytest.raises(LockLostError), client.RLock(name) as token:
+        EtcdFence(client).transaction(token, put={name: "paid"})
         client.force_release(name)

@@ -2,79 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
-from contextlib import ExitStack, closing
-from typing import Any
+from contextlib import ExitStack
 
-import httpx
 import pytest
-from fastapi.responses import Response
 from freezegun import freeze_time
 
 from fencedlock import Client, FencingToken, StaleTokenError
 from fencedlock.fencing.etcd import EtcdFence
-from fencedlock.fencing.http import HEADER, ASGIFencing, WSGIFencing, raise_if_stale
 from fencedlock.fencing.memory import MonotonicFence
-from tests.fencing.counters import COUNTERS
-from tests.fencing.stores import Store
+from tests.fencing.writers import IN_PROCESS, OTHERS, each_fence, open_fence
 from tests.support.fixture_types import Connect
 
 SQL = ["psycopg", "asyncpg", "pymysql", "sqlite3", "sqlalchemy-postgresql", "django-postgresql"]
-OTHERS = ["redis", "etcd", "s3", "mongodb", "mongodb transaction"]
-IN_PROCESS = ["etcd in memory", "monotonic", "wsgi", "asgi"]
-
-Write = Callable[[FencingToken], object]
 
 
-def over_http(kind: str) -> Write:
-    def wsgi(_environ: Any, start_response: Any) -> list[bytes]:
-        start_response("200 OK", [])
-        return [b""]
-
-    over_wsgi = httpx.WSGITransport(WSGIFencing(wsgi, MonotonicFence()))
-    over_asgi = httpx.ASGITransport(ASGIFencing(Response(), MonotonicFence()))
-
-    def write(token: FencingToken) -> None:
-        request: Any = {"url": "http://shop/", "headers": {HEADER: str(token)}}
-        if kind == "wsgi":
-            response = httpx.Client(transport=over_wsgi).post(**request)
-        else:
-            response = asyncio.run(httpx.AsyncClient(transport=over_asgi).post(**request))
-        raise_if_stale(response)
-        response.raise_for_status()
-
-    return write
-
-
-def open_fence(kind: str, fixture: Callable[[str], Any], client: Any, stack: ExitStack) -> Write:
-    """Return a function that writes through a fence. ``client()`` returns the current client."""
-    if kind in SQL:
-        store: Store = fixture("open_store")(kind)
-
-        def update(token: FencingToken) -> None:
-            store.update(token, lambda _: None)
-
-        return update
-    if kind in OTHERS:
-        if kind in ("redis", "etcd"):
-            database = {"port": str(fixture("server_of")(kind).port)}
-        else:
-            database = fixture("new_database")(kind.partition(" ")[0])
-        counter = stack.enter_context(closing(COUNTERS[kind](kind, database)))
-        return lambda token: counter.update(token, lambda count: count + 1)
-    if kind == "etcd in memory":
-        return lambda token: EtcdFence(client()).transaction(token, put={"a": "b"})
-    return MonotonicFence().check if kind == "monotonic" else over_http(kind)
-
-
-@pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param(kind, marks=[pytest.mark.slow] if kind.startswith(("s3", "mongo")) else [])
-        for kind in [*SQL, *OTHERS, *IN_PROCESS]
-    ],
-)
+@each_fence(*SQL, *OTHERS, *IN_PROCESS)
 def test_a_fence_accepts_new_tokens_and_refuses_stale_ones(
     kind: str, request: pytest.FixtureRequest, connect: Connect, name: str
 ) -> None:

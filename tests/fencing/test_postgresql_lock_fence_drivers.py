@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager, closing, nullcontext
+from contextlib import ExitStack, asynccontextmanager, closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -435,7 +435,7 @@ def test_every_context_manager_reports_a_terminated_transaction(
 
 @pytest.mark.parametrize("world", ["thread", "task"])
 @pytest.mark.parametrize("has_committed", [False, True])
-def test_exit_reports_a_rollback_unless_earlier_work_was_committed(
+def test_exit_reports_a_loss_while_the_checked_transaction_is_open(
     world: str,
     has_committed: bool,
     backend: PostgreSQLLockServer,
@@ -459,8 +459,7 @@ def test_exit_reports_a_rollback_unless_earlier_work_was_committed(
             with client.RLock(name) as token:
                 work(token)
 
-    expectation = nullcontext() if has_committed else pytest.raises(LockLostError)
-    with closing(backend.connect(autocommit=False)) as db, expectation:
+    with closing(backend.connect(autocommit=False)) as db, pytest.raises(LockLostError):
         asyncio.run(main())
 
 
@@ -534,17 +533,37 @@ def test_another_task_waits_for_the_open_transaction(
     asyncio.run(main())
 
 
-def test_losing_the_lock_after_the_check_is_logged_and_not_raised(
+@pytest.mark.parametrize("commits_first", [False, True])
+def test_a_loss_after_a_check_is_raised(
+    commits_first: bool,
     backend: PostgreSQLLockServer,
     client: fencedlock.Client,
     fence: PostgreSQLLockFence,
     name: str,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with backend.connect() as db, client.RLock(name) as token, db.transaction():
+    with (
+        backend.connect(autocommit=False) as db,
+        pytest.raises(LockLostError, match="are valid"),
+        client.RLock(name) as token,
+    ):
         fence.check(db, token)
+        if commits_first:
+            db.commit()
         backend.sql("UPDATE fencedlock.locks SET claim = NULL WHERE token = %s", [int(token)])
-    assert "a fence accepted are valid" in caplog.text
+        db.commit()
+
+
+def test_raise_on_release_error_does_not_hide_a_terminated_transaction(
+    backend: PostgreSQLLockServer, client: fencedlock.Client, fence: PostgreSQLLockFence, name: str
+) -> None:
+    with (
+        pytest.raises(LockLostError, match="checked the token was rolled back"),
+        client.RLock(name, raise_on_release_error=False) as token,
+        backend.connect() as db,
+        db.transaction(),
+    ):
+        fence.check(db, token)
+        client.force_release(name)
 
 
 def test_check_expires_the_objects_that_a_session_has_loaded(

@@ -25,7 +25,11 @@ def order_lock_name(order_id: int):
 
 
 Database = Annotated[Session, Depends(get_session)]
-OrderToken = Annotated[fencedlock.FencingToken, fenced(order_lock_name)]
+# Every write is checked, so a loss after the commit is not an error.
+OrderToken = Annotated[
+    fencedlock.FencingToken,
+    fenced(order_lock_name, raise_on_release_error=False),
+]
 
 
 @app.post("/orders", status_code=201)

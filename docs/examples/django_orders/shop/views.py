@@ -23,8 +23,12 @@ def add_payment(token, order_id, amount):
 @require_POST
 def pay(request, order_id):
     amount = int(request.POST["amount"])
+    # Every write is checked, so a loss after the commit is not an error.
+    lock = fencedlock.FairLock(
+        f"orders/{order_id}", raise_on_release_error=False
+    )
     try:
-        with fencedlock.FairLock(f"orders/{order_id}").within(2) as token:
+        with lock.within(2) as token:
             paid = add_payment(token, order_id, amount)
     except fencedlock.AcquireTimeoutError:
         return JsonResponse({"error": "busy"}, status=423, headers=RETRY)
