@@ -14,8 +14,7 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.types import TypeEngine
 
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing._checks import MAX_RESOURCE_BYTES, parts_of
-from fencedlock.fencing._portable import MAX_PORTABLE_CHARACTERS
+from fencedlock.fencing._checks import MAX_PORTABLE_CHARACTERS, MAX_RESOURCE_BYTES, parts_of
 
 
 def fence_table(name: str, metadata: MetaData) -> Table:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from fencedlock import FencingToken
+from fencedlock import ConfigurationError, FencingToken
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
@@ -24,6 +24,7 @@ TABLES = (
     "INSERT INTO accounts (id, balance) VALUES ('a', 0)",
 )
 READ = "SELECT balance FROM accounts WHERE id = 'a'"
+ADD = "UPDATE accounts SET balance = balance + 1 WHERE id = 'a'"
 
 
 def write_sql(balance: int, token: FencingToken) -> tuple[str, str]:
@@ -103,6 +104,16 @@ class Store(ABC):
             self.run(statement)
         self.commit()
         self.create()
+
+
+def assert_write_is_refused(store: Store) -> None:
+    """Write and commit in a transaction whose check has ended. Nothing must be saved."""
+    store.run(ADD)
+    with pytest.raises(ConfigurationError, match="whole transaction again"):
+        store.commit()
+    if not isinstance(store, Django):  # Django's atomic block has already ended.
+        store.rollback()
+    assert store.read() == 0
 
 
 class DBAPIStore(Store):

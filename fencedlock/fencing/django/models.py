@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from fencedlock.fencing._checks import MAX_RESOURCE_BYTES
-from fencedlock.fencing._portable import MAX_PORTABLE_CHARACTERS
+from fencedlock.fencing._checks import MAX_PORTABLE_CHARACTERS, MAX_RESOURCE_BYTES
 
 if TYPE_CHECKING:
     _CharField = models.CharField[str, str]

@@ -1,21 +1,45 @@
-"""The fence that SQLAlchemy and Django use on databases that have no dedicated fence."""
+"""What the fences for SQLAlchemy and Django share: the choice of SQL for a database."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
 
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing._drivers.base import (
-    Gives,
-    Statement,
-    Steps,
-)
+from fencedlock.fencing._drivers.base import Gives, Statement, Steps
+from fencedlock.fencing.mysql import MySQLFence
+from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import SQLFence
+from fencedlock.fencing.sqlite import SQLiteFence
 
-MAX_PORTABLE_CHARACTERS = 400
-"""The number of characters that a key column can hold in every database."""
+
+class FrameworkFence:
+    """The base class of the fences for SQLAlchemy and Django."""
+
+    table: str
+    strict: bool
+
+    _dialects: ClassVar[Mapping[str, type[SQLFence]]] = {
+        "postgresql": PostgreSQLFence,
+        "mysql": MySQLFence,
+        "mariadb": MySQLFence,
+        "sqlite": SQLiteFence,
+    }
+    """The dedicated fence for each database that has one, by its name in both frameworks."""
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.table!r})"
+
+    def _fence_for(self, dialect: str, quoted: Callable[[str], str]) -> SQLFence:
+        dedicated = self._dialects.get(dialect)
+        if dedicated is not None:
+            return dedicated(self.table, strict=self.strict)
+        if self.strict:
+            raise ConfigurationError(
+                "strict=True works only with PostgreSQL, MySQL and SQLite: remove strict=True"
+            )
+        return PortableFence(self.table, quoted)
 
 
 class PortableFence(SQLFence):
@@ -25,11 +49,7 @@ class PortableFence(SQLFence):
     database.
     """
 
-    def __init__(self, table: str, quoted: Callable[[str], str], *, strict: bool = False) -> None:
-        if strict:
-            raise ConfigurationError(
-                "strict=True works only with PostgreSQL, MySQL and SQLite: remove strict=True"
-            )
+    def __init__(self, table: str, quoted: Callable[[str], str]) -> None:
         self._framework_quote = quoted
         super().__init__(table)
 
@@ -73,6 +93,17 @@ class PortableFence(SQLFence):
                 "at the isolation level READ COMMITTED)"
             )
         raise self._refused(token, resource, *row)
+
+    def _confirmation(self, token: FencingToken, resource: str) -> Statement:
+        # An UPDATE is the only way to lock a row that every database has.
+        key = self._quoted("resource")
+        number = self._quoted("token")
+        return Statement(
+            f"UPDATE {self._table} SET {number} = :token WHERE {key} = :resource "
+            f"AND {number} = :token",
+            {"resource": resource, "token": int(token)},
+            Gives.COUNT,
+        )
 
     # The error codes of these databases are not known.
     def _code_of(self, error: Exception) -> Any:  # noqa: ARG002
