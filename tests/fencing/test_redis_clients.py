@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 import redis
 
-from fencedlock import ConfigurationError, FencingToken, StaleTokenError
+from fencedlock import BackendMisconfiguredError, ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.compat.redis_py import Lock
 from fencedlock.fencing.redis import RedisFence
 from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer
+from tests.support.waiting import eventually
 
 FENCE = RedisFence()
 
@@ -173,3 +174,52 @@ def test_a_transaction_fails_after_a_silent_reconnection(
         assert client.get(name) == b"new"
         with pytest.raises(StaleTokenError):
             FENCE.check(pipeline, FencingToken(name, 5))
+
+
+class IgnoringWatch(redis.Connection):
+    """Gets OK for WATCH without watching anything, as a connection to Envoy's Redis filter does."""
+
+    def send_packed_command(self, command: Any, check_health: bool = True) -> None:
+        if b"\r\nWATCH\r\n" in b"".join(command):
+            command = self.pack_command("UNWATCH")
+        super().send_packed_command(command, check_health)
+
+
+def test_a_server_that_ignores_watch_is_refused_by_every_check(
+    server: RedisServer, raw: redis.Redis, name: str
+) -> None:
+    pool = redis.ConnectionPool(port=server.port, connection_class=IgnoringWatch)
+    client = redis.Redis(connection_pool=pool)
+    for _ in range(2):
+        with client.pipeline() as pipeline, pytest.raises(BackendMisconfiguredError, match="WATCH"):
+            FENCE.check(pipeline, FencingToken(name, 5))
+    FENCE.set(client, FencingToken(name, 5), name, "scripts need no WATCH")
+    pool.disconnect()
+
+
+def test_watch_is_probed_once_for_each_pool_on_a_key_that_expires(
+    server: RedisServer, raw: redis.Redis, name: str
+) -> None:
+    def transactions() -> int:
+        return int(raw.info("commandstats").get("cmdstat_exec", {"calls": 0})["calls"])
+
+    before = transactions()
+    with redis.Redis(port=server.port) as client:
+        for _ in range(3):
+            with client.pipeline() as pipeline:
+                FENCE.check(pipeline, FencingToken(name, 5))
+    assert transactions() == before + 1
+    probes = f"{FENCE.key(name)}#slot"
+    eventually(lambda: not any(key.startswith(probes) for key in raw.scan_iter()))
+
+
+def test_the_probe_keeps_the_watches_of_the_application(
+    server: RedisServer, raw: redis.Redis, name: str
+) -> None:
+    with redis.Redis(port=server.port) as client, client.pipeline() as pipeline:
+        pipeline.watch(name)
+        FENCE.check(pipeline, FencingToken(name, 5))
+        raw.set(name, "changed")
+        pipeline.multi()
+        with pytest.raises(redis.WatchError):
+            pipeline.execute()
