@@ -136,7 +136,7 @@ class Guard:
         self._checks.clear()
         while self._replaced:
             name, earlier = self._replaced.popitem()
-            del vars(connection)[name]  # mysqlclient refuses delattr().
+            vars(connection).pop(name, None)  # mysqlclient refuses delattr().
             if earlier is not None:
                 vars(connection)[name] = earlier
         while self._cleanups:

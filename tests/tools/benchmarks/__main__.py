@@ -21,6 +21,7 @@ from tests.support.servers import RedisServer, any_redis_server, find_redis_serv
 from tests.tools.benchmarks import (
     crowds,
     extras,
+    fences,
     handoff,
     holds,
     link,
@@ -304,6 +305,10 @@ def on_all_servers(folder: Path, report: Report, rounds: int, seconds: float) ->
         overview.draw(results, report.folder)
 
 
+def on_fences(folder: Path, report: Report, rounds: int, seconds: float) -> None:
+    report.add(fences.measure(folder, 10 * rounds))
+
+
 def on_crowds(folder: Path, report: Report, rounds: int, seconds: float) -> None:
     report.add(crowds.measure(rounds))
 
@@ -342,6 +347,7 @@ PARTS: dict[str, Callable[[Path, Report, int, float], None]] = {
     "etcd": on_etcd,
     "service": on_etcd_service,
     "crowds": on_crowds,
+    "fences": on_fences,
 }
 
 
