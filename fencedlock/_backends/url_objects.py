@@ -7,21 +7,25 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from fencedlock._backends.urls import Host
+from fencedlock._platform.proxies import class_of, without_proxy
 
 _BEGINNING = re.compile(r"\s*[a-z][\w+.-]*://", re.IGNORECASE)
 
 
 def unwrapped(target: Any) -> Any:
-    """Return the URL that a target stands for as a plain str, or else the target itself."""
-    if hasattr(type(target), "get_secret_value"):  # pydantic's SecretStr and Secret[PostgresDsn]
+    """Return the URL that a target stands for as a plain str, or else its client object."""
+    target = without_proxy(target)
+    if hasattr(
+        class_of(target), "get_secret_value"
+    ):  # pydantic's SecretStr and Secret[PostgresDsn]
         secret = target.get_secret_value()
         target = secret.decode(errors="replace") if isinstance(secret, bytes) else secret
-    if isinstance(target, str):
+    if issubclass(type(target), str):  # A lazy object that stands for a str is converted below.
         return str.__str__(target)  # A subclass may hide its text.
-    if hasattr(type(target), "render_as_string"):
+    if hasattr(class_of(target), "render_as_string"):
         return _url_of_sqlalchemy(target)
     # urllib's results have geturl(). The URLs of pydantic, Starlette, yarl and httpx have str().
-    text = target.geturl() if hasattr(type(target), "geturl") else str(target)
+    text = target.geturl() if hasattr(class_of(target), "geturl") else str(target)
     return text if _BEGINNING.match(text) else target
 
 

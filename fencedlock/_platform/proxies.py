@@ -15,10 +15,10 @@ def without_proxy(value: Any) -> Any:
     return inspect.unwrap(value)
 
 
-def classes_of(value: object) -> tuple[type, ...]:
-    """Return the class of the object that ``value`` is or stands for, and its base classes."""
+def class_of(value: object) -> type:
+    """Return the class of the object that ``value`` is, or stands for."""
     cls: type = without_proxy(value).__class__  # A lazy object forwards only this attribute.
-    return cls.__mro__
+    return cls
 
 
 def package_of_class(cls: type) -> str:
@@ -28,4 +28,4 @@ def package_of_class(cls: type) -> str:
 
 def is_from(value: object, package: str) -> bool:
     """Return True if the class of an object, or one of its base classes, is from this package."""
-    return package in map(package_of_class, classes_of(value))
+    return package in map(package_of_class, class_of(value).__mro__)

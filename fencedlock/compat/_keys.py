@@ -13,6 +13,7 @@ from typing import Any
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
+from fencedlock._platform.proxies import class_of
 from fencedlock._token import FencingToken
 from fencedlock.compat._steps import result_of, shielded
 
@@ -119,7 +120,7 @@ def text_of(name: object) -> str:
 
 def _is_a(value: object, *names: str) -> bool:
     """Compare classes by name, because valkey-py has its own copies of redis-py's classes."""
-    return not {cls.__name__ for cls in type(value).__mro__}.isdisjoint(names)
+    return not {cls.__name__ for cls in class_of(value).__mro__}.isdisjoint(names)
 
 
 def _is_lasting(refusal: Exception) -> bool:

@@ -8,7 +8,6 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from django.utils.functional import SimpleLazyObject
 from opentelemetry.instrumentation.pymysql import PyMySQLInstrumentor
 from opentelemetry.instrumentation.sqlite3 import SQLite3Instrumentor
 from sqlalchemy import create_engine
@@ -20,29 +19,12 @@ from fencedlock.fencing.sqlalchemy import SQLAlchemyFence
 from fencedlock.fencing.sqlite import SQLiteFence
 from tests.fencing.stores import ADD, Database, Store, assert_write_is_refused, sqlalchemy_url
 from tests.support.fixture_types import Connect
+from tests.support.wrappers import WRAPPERS
 
 OpenStore = Callable[..., Any]
 
 OLD = FencingToken("a", 5)
 NEW = FencingToken("a", 6)
-
-
-class Forwarding:
-    """A wrapper of the kind that applications and simple pools define."""
-
-    def __init__(self, inner: object) -> None:
-        self._inner = inner
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
-
-
-WRAPPERS: dict[str, Callable[[Any], Any]] = {
-    "wrapt": ObjectProxy,
-    "lazy": lambda inner: SimpleLazyObject(lambda: inner),
-    "forwarding": Forwarding,
-    "several": lambda inner: ObjectProxy(Forwarding(ObjectProxy(inner))),
-}
 
 
 def assert_stale_tokens_are_rejected(store: Store) -> None:

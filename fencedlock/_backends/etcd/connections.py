@@ -47,6 +47,7 @@ from fencedlock._platform.interrupts import (
     raised_by_handler,
 )
 from fencedlock._platform.process import reset_if_forked
+from fencedlock._platform.proxies import is_from
 from fencedlock._platform.waits import acquire_within
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
@@ -854,9 +855,7 @@ class ResponseStream:
 
 def is_ready_client(target: object) -> bool:
     """Return True for a client of the etcd3 package, without importing that package."""
-    return any(
-        cls.__module__.partition(".")[0] == "etcd3" for cls in type(target).__mro__
-    ) and hasattr(target, "channel")
+    return is_from(target, "etcd3") and hasattr(target, "channel")
 
 
 def _endpoint_of(client: object) -> str:

@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 
 from fencedlock._backends.redis.redis_py import ClientConnection
 from fencedlock._backends.urls import Address, Host
+from fencedlock._platform.proxies import class_of
 
 REDIS_PORT = 6379
 
@@ -46,7 +47,8 @@ class ClusterSeeds(NamedTuple):
 
 def is_cluster_client(client: object) -> bool:
     """Return True for a ``RedisCluster``, a ``ValkeyCluster``, or an instance of a subclass."""
-    return any((cls.__module__, cls.__name__) in _CLUSTER_CLASSES for cls in type(client).__mro__)
+    classes = class_of(client).__mro__
+    return any((cls.__module__, cls.__name__) in _CLUSTER_CLASSES for cls in classes)
 
 
 def is_sentinel_client(client: object) -> bool:

@@ -56,6 +56,8 @@ from fencedlock.errors import (
     FencedLockError,
 )
 
+_ASYNCIO_PACKAGES = ("redis.asyncio", "valkey.asyncio")
+
 _UNCOPIED_SETTINGS = (
     "maint_notifications",
     "oss_cluster_maint",
@@ -106,13 +108,14 @@ class Connector:
         self._password = password
         self._contact = contact or Contact(is_made=True)
         connection_class = getattr(self._pool, "connection_class", None)
-        if connection_class is None or "asyncio" in connection_class.__module__:
+        modules = [cls.__module__ for cls in getattr(connection_class, "__mro__", ())]
+        if connection_class is None or any(each.startswith(_ASYNCIO_PACKAGES) for each in modules):
             raise ConfigurationError(
                 f"can't connect through a {type(client).__name__}: pass a URL or a synchronous "
                 "client (redis.Redis, valkey.Valkey, RedisCluster, sentinel.master_for(service), "
                 "etcd3.client(), or a list of redis.Redis for a quorum)"
             )
-        if any(cls.__module__.partition(".")[0] == "fakeredis" for cls in connection_class.__mro__):
+        if any(each.partition(".")[0] == "fakeredis" for each in modules):
             raise ConfigurationError(
                 "fakeredis keeps its data inside this process, so its locks would not exclude "
                 f"other processes: use {for_several_processes()}"

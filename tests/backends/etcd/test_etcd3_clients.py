@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 
 import pytest
 
@@ -45,6 +46,14 @@ def test_an_etcd3_client_supports_acquire_renewal_and_hand_off(
     client.close()
     etcd.put("still", "works")  # close() must leave the etcd3 client's channel open
     assert etcd.get("still")[0] == b"works"
+
+
+def test_an_etcd3_client_behind_a_proxy_is_recognized(
+    backend: EtcdServer, connect: Connect, name: str
+) -> None:
+    etcd = ready_client(backend)
+    with connect(weakref.proxy(etcd)).Lock(name):
+        assert connect(backend.url).Lock(name).locked()
 
 
 def test_channel_metadata_and_timeout_are_read_on_every_call(
