@@ -57,8 +57,8 @@ class _Replacement(partial[Any]):
     """A method that a guard has put on a connection. Its first argument is the guard."""
 
 
-_ENDINGS = ("commit", "rollback", "close", "reset_session")
-"""The methods that end a transaction. A pool of mysql-connector calls the last one."""
+_ENDINGS = ("commit", "rollback", "close", "reset_session", "invalidate")
+"""The methods that end a transaction. The last two are from mysql-connector and SQLAlchemy."""
 
 
 class Guard:

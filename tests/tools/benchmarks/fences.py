@@ -50,21 +50,19 @@ def with_sqlite3(path: Path, is_fenced: bool, *, many: bool) -> Iterator[float]:
             yield seconds
 
 
-def with_sqlalchemy(path: Path, is_fenced: bool, *, begins_itself: bool) -> Iterator[float]:
+def with_sqlalchemy(path: Path, is_fenced: bool, *, uses_core: bool) -> Iterator[float]:
     from sqlalchemy import NullPool, create_engine, text
     from sqlalchemy.orm import Session
 
     from fencedlock.fencing.sqlalchemy import SQLAlchemyFence
 
-    options = {"isolation_level": None} if begins_itself else {}
-    engine = create_engine(f"sqlite:///{path}", poolclass=NullPool, connect_args=options)
+    engine = create_engine(f"sqlite:///{path}", poolclass=NullPool)
     while True:
         with Session(engine) as session, session.begin():
-            if begins_itself:
-                session.execute(text("BEGIN IMMEDIATE"))
+            db = session.connection() if uses_core else session
             if is_fenced:
                 SQLAlchemyFence().check(session, TOKEN)
-            seconds = cpu_seconds(partial(session.execute, text(ADD)), 300)
+            seconds = cpu_seconds(partial(db.execute, text(ADD)), 300)
         yield seconds
 
 
@@ -116,8 +114,8 @@ def with_django(path: Path, is_fenced: bool, *, alias: str, is_inside: bool) -> 
 PROGRAMS: dict[str, Program] = {
     "sqlite3, in a checked transaction": partial(with_sqlite3, many=False),
     "sqlite3, one row of executemany()": partial(with_sqlite3, many=True),
-    "SQLAlchemy, in a checked transaction": partial(with_sqlalchemy, begins_itself=False),
-    "SQLAlchemy, the same with isolation_level=None": partial(with_sqlalchemy, begins_itself=True),
+    "SQLAlchemy's Session, in a checked transaction": partial(with_sqlalchemy, uses_core=False),
+    "SQLAlchemy's Connection, in a checked transaction": partial(with_sqlalchemy, uses_core=True),
     "Django with a router, in a checked transaction": partial(
         with_django, alias="default", is_inside=True
     ),
