@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Self
 
+from fencedlock._platform.proxies import is_from
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
 
@@ -68,10 +69,10 @@ class Guard:
     """
 
     def __init__(self, connection: Any) -> None:
-        # A reference cycle would keep a dropped connection open, and its rows locked. But a pool
+        # A reference cycle would keep a dropped connection open, and its rows locked. But DBUtils
         # takes a dropped connection back after the garbage collector has cleared weak references.
-        is_pooled = hasattr(connection, "dbapi_connection")
-        self._connection = (lambda: connection) if is_pooled else weakref.ref(connection)
+        is_revived = is_from(connection, "dbutils")
+        self._connection = (lambda: connection) if is_revived else weakref.ref(connection)
         self._checks: list[OpenCheck] = []
         self._cleanups: list[Callable[[], object]] = []
         own = vars(connection)

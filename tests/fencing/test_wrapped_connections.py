@@ -6,6 +6,7 @@ import gc
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
+from unittest import mock
 
 import pytest
 from opentelemetry.instrumentation.pymysql import PyMySQLInstrumentor
@@ -198,6 +199,11 @@ def test_the_commit_is_refused_after_a_pool_has_reconnected_silently(
     store.check(OLD)
     open_store("pymysql", store.database).run(f"KILL {store.run('SELECT CONNECTION_ID()')[0][0]}")
     assert_write_is_refused(store)
+
+
+def test_an_object_that_claims_to_have_every_attribute_is_refused() -> None:
+    with pytest.raises(TypeError, match="pass a connection"):
+        SQLiteFence().check(mock.MagicMock(), OLD)
 
 
 def test_pysqlite3_works_like_sqlite3(new_database: Callable[[str], Database]) -> None:
