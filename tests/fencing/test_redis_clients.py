@@ -213,10 +213,10 @@ def test_watch_is_probed_once_for_each_pool_on_a_key_that_expires(
     eventually(lambda: not any(key.startswith(probes) for key in raw.scan_iter()))
 
 
-def test_the_probe_keeps_the_watches_of_the_application(
+def test_the_probe_keeps_the_watches_of_the_application_and_needs_no_spare_connection(
     server: RedisServer, raw: redis.Redis, name: str
 ) -> None:
-    with redis.Redis(port=server.port) as client, client.pipeline() as pipeline:
+    with redis.Redis(port=server.port, max_connections=1) as client, client.pipeline() as pipeline:
         pipeline.watch(name)
         FENCE.check(pipeline, FencingToken(name, 5))
         raw.set(name, "changed")
