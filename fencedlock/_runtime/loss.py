@@ -31,8 +31,8 @@ logger: logging.Logger = logging.getLogger("fencedlock")
 _HELD = LeaseState.HELD  # looking up a member of an enum is slow
 
 _REVIEW_WRITES = (
-    "Transactions that committed after a fence had checked the token are valid, so do not repeat "
-    "them. Review any other writes"
+    "Transactions that checked the token and then committed are valid, so do not repeat them. "
+    "Review any other writes"
 )
 
 

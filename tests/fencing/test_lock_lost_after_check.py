@@ -15,7 +15,7 @@ from tests.fencing.stores import STORES, Store
 from tests.fencing.writers import IN_PROCESS, OTHERS, each_fence, open_fence
 from tests.support.fixture_types import Connect, ServerOf
 
-ADVICE = "after a fence had checked the token are valid.*raise_on_release_error=False"
+ADVICE = "checked the token and then committed are valid.*raise_on_release_error=False"
 
 
 @pytest.fixture
