@@ -67,20 +67,13 @@ def with_sqlalchemy(path: Path, is_fenced: bool, *, uses_core: bool) -> Iterator
 
 
 class Router:
-    """Keeps the model Entry in another database."""
-
-    def db_for_read(self, model: type, **_: object) -> str:
-        return "other" if model.__name__ == "Entry" else "default"
-
-    db_for_write = db_for_read
+    """A router without an opinion. The fence examines queries only in a project that has one."""
 
 
 @cache
-def django_models(path: Path) -> dict[str, Any]:
-    """Set Django up, and return a model for each alias."""
+def set_up_django(path: Path) -> None:
     import django
     from django.conf import settings
-    from django.db import models
 
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": path}
     settings.configure(
@@ -88,27 +81,23 @@ def django_models(path: Path) -> dict[str, Any]:
     )
     django.setup()
 
-    def model(name: str) -> type:
-        meta = type("Meta", (), {"app_label": "shop", "db_table": "accounts"})
-        return type(name, (models.Model,), {"__module__": __name__, "Meta": meta})
-
-    return {"default": model("Account"), "other": model("Entry")}
-
 
 def with_django(path: Path, is_fenced: bool, *, alias: str, is_inside: bool) -> Iterator[float]:
-    query = django_models(path)[alias].objects.exists
+    set_up_django(path)
     from django.db import connections, transaction
 
     from fencedlock.fencing.django import DjangoFence
 
     fence = DjangoFence(other_databases=["other"])
     with closing(connections["default"]), closing(connections["other"]):
+        # The cheapest statement shows the cost best. A query of the ORM takes far longer.
+        query = partial(connections[alias].cursor().execute, "SELECT 1")
         while True:
             with transaction.atomic():
                 if is_fenced:
                     fence.check("default", TOKEN)
-                inside = cpu_seconds(query, 100)
-            yield inside if is_inside else cpu_seconds(query, 100)
+                inside = cpu_seconds(query, 1000)
+            yield inside if is_inside else cpu_seconds(query, 1000)
 
 
 PROGRAMS: dict[str, Program] = {
