@@ -202,8 +202,9 @@ def test_the_commit_is_refused_after_a_pool_has_reconnected_silently(
 
 
 def test_an_object_that_claims_to_have_every_attribute_is_refused() -> None:
+    connection: object = mock.MagicMock()
     with pytest.raises(TypeError, match="pass a connection"):
-        SQLiteFence().check(mock.MagicMock(), OLD)
+        SQLiteFence().check(connection, OLD)
 
 
 def test_pysqlite3_works_like_sqlite3(new_database: Callable[[str], Database]) -> None:
