@@ -223,3 +223,14 @@ def test_the_probe_keeps_the_watches_of_the_application_and_needs_no_spare_conne
         pipeline.multi()
         with pytest.raises(redis.WatchError):
             pipeline.execute()
+
+
+@pytest.mark.slow
+def test_a_pipeline_of_a_sentinel_client_passes_the_probe(own_server: Any, name: str) -> None:
+    _, _, hosts, service, *_ = own_server("sentinel").url.split("/")
+    addresses = [each.split(":") for each in hosts.split(",")]
+    sentinel = redis.Sentinel([(host, int(port)) for host, port in addresses])
+    with sentinel.master_for(service) as master, master.pipeline() as pipeline:
+        assert_overtaken_transaction_fails(pipeline, master, name)
+    for each in sentinel.sentinels:
+        each.close()
