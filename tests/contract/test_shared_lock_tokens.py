@@ -60,7 +60,7 @@ def test_only_the_slots_of_a_lost_hold_are_abandoned(client: Client, name: str) 
         assert not repaired.abandoned
 
 
-def test_a_readers_fence_check_does_not_hide_another_readers_loss(
+def test_every_reader_is_told_of_a_loss_after_a_fence_has_accepted_their_token(
     actor: NewActor, name: str
 ) -> None:
     first, second = actor(), actor()
@@ -72,7 +72,8 @@ def test_a_readers_fence_check_does_not_hide_another_readers_loss(
 
     first.do(read)
     first.client.force_release(name)
-    first.do(checked.release)
+    with pytest.raises(LockLostError):
+        first.do(checked.release)
     with pytest.raises(LockLostError):
         second.do(unchecked.release)
 
