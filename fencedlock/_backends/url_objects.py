@@ -15,9 +15,7 @@ _BEGINNING = re.compile(r"\s*[a-z][\w+.-]*://", re.IGNORECASE)
 def unwrapped(target: Any) -> Any:
     """Return the URL that a target stands for as a plain str, or else its client object."""
     target = without_proxy(target)
-    if hasattr(
-        class_of(target), "get_secret_value"
-    ):  # pydantic's SecretStr and Secret[PostgresDsn]
+    if hasattr(class_of(target), "get_secret_value"):  # pydantic's SecretStr and Secret[...]
         secret = target.get_secret_value()
         target = secret.decode(errors="replace") if isinstance(secret, bytes) else secret
     if issubclass(type(target), str):  # A lazy object that stands for a str is converted below.
