@@ -46,6 +46,7 @@ from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
+from fencedlock._platform.proxies import package_of_class
 from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import (
@@ -108,14 +109,13 @@ class Connector:
         self._password = password
         self._contact = contact or Contact(is_made=True)
         connection_class = getattr(self._pool, "connection_class", None)
-        modules = [cls.__module__ for cls in getattr(connection_class, "__mro__", ())]
-        if connection_class is None or any(each.startswith(_ASYNCIO_PACKAGES) for each in modules):
+        if connection_class is None or _is_for_asyncio(connection_class):
             raise ConfigurationError(
                 f"can't connect through a {type(client).__name__}: pass a URL or a synchronous "
                 "client (redis.Redis, valkey.Valkey, RedisCluster, sentinel.master_for(service), "
                 "etcd3.client(), or a list of redis.Redis for a quorum)"
             )
-        if any(each.partition(".")[0] == "fakeredis" for each in modules):
+        if "fakeredis" in map(package_of_class, connection_class.__mro__):
             raise ConfigurationError(
                 "fakeredis keeps its data inside this process, so its locks would not exclude "
                 f"other processes: use {for_several_processes()}"
@@ -332,10 +332,14 @@ def _open_bounded(
     return BoundedSocket(sock, give_up_at, on_step)
 
 
+def _is_for_asyncio(connection_class: type) -> bool:
+    return any(cls.__module__.startswith(_ASYNCIO_PACKAGES) for cls in connection_class.__mro__)
+
+
 def package_of(connection_class: type) -> str:
     """Return the name of the client package that a connection class comes from."""
     for cls in connection_class.__mro__:
-        package = cls.__module__.partition(".")[0]
+        package = package_of_class(cls)
         if package in ("redis", "valkey"):
             return package
     raise ConfigurationError(

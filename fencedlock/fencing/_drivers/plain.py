@@ -39,10 +39,10 @@ class _BlockingGuard(Guard):
 
         self._driver_class = driver_class
         others = [each for each in super()._to_confirm() if each.key != check.key]
-        self._checks[:] = [*others, check._replace(is_needed=is_held)]
+        self._checks = [*others, check._replace(is_needed=is_held)]
 
     def _to_confirm(self) -> list[OpenCheck]:
-        held = super()._to_confirm()
+        held = super()._to_confirm()  # This leaves out the checks of released locks.
         if held == self._checks or self._driver_class(self._target()).is_autocommit():
             return held
         return self._checks
