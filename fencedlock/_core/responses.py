@@ -77,8 +77,8 @@ RELEASED: Released = Released()
 class NotOurs(NamedTuple):
     """The server does not know the hold: the lock is free, or another claim holds it."""
 
-    ended: int = 0
-    """The highest token that is known to have been released cleanly, or 0 if there is none."""
+    was_released: bool = False
+    """True if the server has a record that this very hold was released."""
     replayed: bool = False
     """True if an earlier attempt got no response. That attempt may have ended the hold."""
 

@@ -107,17 +107,14 @@ def error_of_response(
 ) -> LockLostError | None:
     """Return the error that the response to a release implies, or None if all went well.
 
-    ``NotOurs`` in response to the first attempt means that the lock had been taken from us. After a
-    retry it can also mean that the first attempt succeeded, or that the lease expired during the
-    retries. Both are harmless, because the protected work was already done. The same applies if a
-    thread that closes the client has released the hold.
+    ``NotOurs`` means that the lock had been taken from us, unless an earlier attempt or the closing
+    of the client has ended the hold. Only the server's record of that release shows this. What
+    later holders have done shows nothing, because the server may have lost its data (decision 45).
     """
     if response is RELEASED:
         return None
     assert isinstance(response, NotOurs)
-    was_released = response.ended >= hold.server_token
-    has_expired = now_seconds() >= hold.deadline and not hold.successor
-    if (response.replayed or state.closed) and (was_released or has_expired):
+    if response.was_released and (response.replayed or state.closed):
         return None
     report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, NOT_OURS_REASON)
     return lost_error(hold)

@@ -85,7 +85,7 @@ def tells_batches(story: Story) -> None:
 
 
 def tells_exclusion(story: Story) -> None:
-    story.hold("a/0", 1, 2, 9, token=7)
+    story.release("a/0", 9, 9.1, story.acquire("a/0", 1, 2, token=7), answered=False)
     story.hold("b/0", 1, 3, 4, token=8)
 
 
@@ -132,6 +132,22 @@ def tells_loss_that_nobody_was_told_of(story: Story) -> None:
     claim = story.acquire("a/0", 1, 2, token=7, deadline=5)
     story.release("a/0", 7, 8, claim, deadline=5, lost=True)
     story.inspect(20, 21)
+
+
+def tells_silent_losses_after_a_restart(story: Story) -> None:
+    story.hold("a/0", 1, 2, 5, token=7)
+    story.fault("wipe-server", 3, 4, "*", breaks_exclusion=True)
+
+
+def tells_silent_losses_after_a_failover(story: Story) -> None:
+    story.hold("a/0", 1, 2, 5, token=7)
+    story.fault("kill-master", 3, 9, "*", breaks_exclusion=True)
+    story.hold("b/0", 1, 4, 4.5, token=8)
+
+
+def tells_silent_losses_after_a_forced_release(story: Story) -> None:
+    story.hold("a/0", 1, 2, 3.2, token=7)
+    story.force(3, 3.1, token=7)
 
 
 def tells_write_order(story: Story) -> None:
@@ -197,7 +213,7 @@ def tells_renewals(story: Story) -> None:
 
 
 def tells_forced_releases(story: Story) -> None:
-    story.hold("a/0", 1, 2, 11, token=7)
+    story.release("a/0", 11, 11.1, story.acquire("a/0", 1, 2, token=7), answered=False)
     story.force(3, 4, token=7)
 
 

@@ -64,7 +64,7 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
 @pytest.mark.parametrize(
     "sql",
     [
-        ("concat_ws(chr(9), 'released',", "concat_ws(chr(9), 'lost 0',"),
+        ("concat_ws(chr(9), 'released',", "concat_ws(chr(9), 'lost',"),
         ("RETURN fencedlock.now_v1();", "RAISE 'planted';"),
     ],
     ids=["every hold is lost", "every request fails"],

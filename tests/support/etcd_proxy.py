@@ -44,6 +44,7 @@ class EtcdProxy:
         self.held: list[tuple[None, Call]] = []
         self.arrived = threading.Condition()
         self._ended = threading.Event()
+        self._cuts = 0
         self._server = grpc.server(futures.ThreadPoolExecutor(64, "etcd-proxy"))
         self._server.add_generic_rpc_handlers((_Handlers(self),))
         self.port = self._server.add_insecure_port("127.0.0.1:0")
@@ -62,6 +63,15 @@ class EtcdProxy:
         # gRPC's threads run for as long as a server object exists, and a fork waits for their end.
         # The server is in a reference cycle with this proxy, so it would last until a collection.
         del self._server
+
+    def cut(self) -> None:
+        """Fail the calls that are waiting in vain for a response."""
+        self._cuts += 1
+
+    def switch(self, port: int) -> None:
+        """Pass all further calls on to another server."""
+        old, self._channel = self._channel, grpc.insecure_channel(f"127.0.0.1:{port}")
+        old.close()
 
     def wait_for(self, condition: Callable[[], bool], timeout: float = 60) -> None:
         with self.arrived:
@@ -99,6 +109,7 @@ class EtcdProxy:
 
     def answer(self, method: str, body: bytes, context: grpc.ServicerContext) -> bytes:
         request = Call(method, body)
+        cuts = self._cuts
         fate = self.rule(request)
         with self.arrived:
             self.requests.append(request)
@@ -110,7 +121,7 @@ class EtcdProxy:
         if fate == LOSE_REPLY:
             self._pass_on(request, 10)
         if fate in (HOLD, LOSE, LOSE_REPLY):
-            while context.is_active() and not self._ended.wait(0.02):
+            while context.is_active() and cuts == self._cuts and not self._ended.wait(0.02):
                 pass
             context.abort(grpc.StatusCode.UNAVAILABLE, "lost")
         try:

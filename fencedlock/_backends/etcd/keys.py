@@ -12,6 +12,9 @@ format, the marks and the queue.
 - The *format* is the version of this layout. Format 1 never writes the key, so the key exists only
   if a newer version of fencedlock has converted the lock.
 
+A release also writes a *receipt*, ``NAMESPACE/released/ENTRY``, which contains the id of its claim.
+Only the receipt shows a repeated release that an earlier attempt has ended the hold.
+
 A key is *tied* to a lease if etcd deletes the key when that lease ends.
 """
 
@@ -44,6 +47,12 @@ class LockKeys:
     queue: bytes
     """The prefix of the entries. Go's ``concurrency.Mutex`` can use it without the last slash."""
     queue_end: bytes
+    receipts: bytes
+    """The prefix of the receipts, which all locks share."""
+
+    def receipt_of(self, entry_key: bytes) -> bytes:
+        """Return the key of an entry's receipt. Like the names of entries, the keys are reused."""
+        return self.receipts + entry_key.removeprefix(self.queue)
 
     def cutoff_of(self, client: bytes) -> bytes:
         """Return the key of a client's cutoff."""
@@ -64,7 +73,13 @@ def lock_keys(namespace: str, name: str) -> LockKeys:
     own = locks_prefix(namespace, checked_name(name)) + b"/"
     queue = own + b"queue/"
     return LockKeys(
-        own + b"cutoff/", own + b"floor", own + b"format", own + b"mark", queue, after(queue)
+        own + b"cutoff/",
+        own + b"floor",
+        own + b"format",
+        own + b"mark",
+        queue,
+        after(queue),
+        f"{namespace}/released/".encode(),
     )
 
 

@@ -140,7 +140,7 @@ class EtcdLock:
         request: TxnRequest = messages().TxnRequest(
             compare=[created_at(entry.created_at, entry.key), self.requests.has_our_format],
             success=[delete(entry.key), *grouped([delete(mark) for mark in marks]), *then],
-            failure=[get(marks[0] if marks else self.keys.mark), get(self.keys.format)],
+            failure=[get(self.keys.format), get(self.keys.receipt_of(entry.key))],
         )
         return request
 
@@ -151,11 +151,8 @@ class EtcdLock:
         response, sent = self._send_release(hold, timeout_seconds, attempts)
         state.give_name_back(self.session.names)
         if not response.succeeded:
-            self.requests.check_format(response.responses[1].response_range.kvs)
-            marks = response.responses[0].response_range.kvs
-            is_marked = bool(marks) and marks[0].mod_revision == state.granted_entry.entered_at
-            # Only a release deletes the mark. If it is still there, nobody has released the hold.
-            return NotOurs(ended=0 if is_marked else hold.token, replayed=sent > 1)
+            self.requests.check_format(response.responses[0].response_range.kvs)
+            return _not_ours(hold, response.responses[1].response_range, sent)
         last = response.responses[-1]
         if last.HasField("response_txn"):
             last = last.response_txn.responses[-1]
@@ -173,18 +170,32 @@ class EtcdLock:
         connections = self.session.connections
         read = get(self.keys.queue, self.keys.queue_end)
         successor = claim_state_of(hold).successor
-        earlier_attempts = 0
+        last = read
         if successor is not None and self.session.inbox.needs_message(successor):
-            request = self.release_request(hold, self.requests.wake_operation(successor, [read]))
-            try:
-                return connections.call_counted(TXN, request, timeout_seconds, attempts=attempts)
-            except BackendUnavailableError:
-                raise
-            except BackendError:  # An etcd that is out of space refuses the message.
-                earlier_attempts = 1
-        request = self.release_request(hold, read)
+            last = self.requests.wake_operation(successor, [read])
+        request = self.release_request(hold, *self._write_receipt(hold), last)
+        try:
+            return connections.call_counted(TXN, request, timeout_seconds, attempts=attempts)
+        except BackendUnavailableError:
+            raise
+        except BackendError:  # An etcd that is out of space refuses the receipt and the message.
+            request = self.release_request(hold, read)
         response, sent = connections.call_counted(TXN, request, timeout_seconds, attempts=attempts)
-        return Counted(response, earlier_attempts + sent)
+        return Counted(response, 1 + sent)
+
+    def _write_receipt(self, hold: Hold) -> list[Operation]:
+        """Return the operation that records a release, for as long as the hold's lease lasts.
+
+        There is none while the hold may have moved to another lease. etcd would refuse the whole
+        release if the receipt's lease had ended.
+        """
+        state = claim_state_of(hold)
+        lease, *others = state.possible_leases
+        if others:
+            return []
+        return [
+            put(self.keys.receipt_of(state.granted_entry.key), hold.claim_id.encode(), lease.id)
+        ]
 
     def _leave_to_successor(
         self, hold: Hold, timeout_seconds: float, attempts: int
@@ -201,19 +212,18 @@ class EtcdLock:
         value = _later_value(entry, hold.operation + 1)
         value = value._replace(owner=hold.successor, depth=hold.depth, expiry=expiry)
         # If the mark stays, the next holder learns that the hold was abandoned.
-        delete_mark = [delete(self.keys.mark)] if hold.successor == KEPT else []
-        leave = _write_if_newer(entry, value, lease.ID, *delete_mark)
-        response, sent = self.requests.transact(
-            [leave, self.requests.read_operation], give_up_at - now_seconds(), attempts
-        )
+        released = []
+        if hold.successor == KEPT:
+            released = [delete(self.keys.mark), *self._write_receipt(hold)]
+        leave = _write_if_newer(entry, value, lease.ID, *released)
+        operations = [get(self.keys.receipt_of(entry.key)), leave, self.requests.read_operation]
+        response, sent = self.requests.transact(operations, give_up_at - now_seconds(), attempts)
         queue = self.requests.queue_in(response)
         found = queue.find(entry.key)
         if found and found.created_at == entry.created_at and found.value.owner == hold.successor:
             return RELEASED  # by this request or an earlier attempt
         self.session.leases.end(lease.ID, timeout_seconds)
-        mark = queue.mark(self.keys.mark)
-        is_marked = mark is not None and mark.mod_revision == entry.entered_at
-        return NotOurs(ended=0 if is_marked else hold.token, replayed=sent > 1)
+        return _not_ours(hold, response.responses[0].response_range, sent)
 
     # --- detached holds
 
@@ -322,6 +332,12 @@ def lock_of(target: Claim | Hold) -> EtcdLock:
     """Return the lock of a claim or a hold."""
     assert isinstance(target.bound, EtcdLock)
     return target.bound
+
+
+def _not_ours(hold: Hold, receipt: RangeResponse, sent: int) -> NotOurs:
+    """Return the response to a release that has not found the hold."""
+    released_by = [kv.value.decode(errors="replace") for kv in receipt.kvs]
+    return NotOurs(was_released=hold.claim_id in released_by, replayed=sent > 1)
 
 
 def _later_value(holder: Entry, operations: int) -> EntryValue:

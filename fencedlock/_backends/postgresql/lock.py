@@ -312,13 +312,12 @@ class PostgreSQLLock:
         self, hold: Hold, value: str, reply: Reply, *, is_durable: bool
     ) -> ReleaseResponse:
         """Parse the value of ``release_v1``, which is a part of this reply."""
-        # Even "lost" needs a confirmation, because an earlier copy may have done the work.
+        # Every reply needs a confirmation, because an earlier copy may have done the work.
         if self._is_durable and not is_durable:
             self._unconfirmed.add(hold, self.key, self._release_call(hold, is_durable=True), reply)
-        kind, _, detail = value.partition(" ")
-        if kind == "lost":
-            return NotOurs(ended=int(detail), replayed=reply.is_replayed)
-        return RELEASED
+        if value == "released":
+            return RELEASED
+        return NotOurs(was_released=value == "repeated", replayed=reply.is_replayed)
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
         claim.backend_state.poller.end(claim)

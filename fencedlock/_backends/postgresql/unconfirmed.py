@@ -133,7 +133,7 @@ class UnconfirmedReleases:
                 self._releases.clear()
 
     def _repeat(self, releases: list[_Release], timeout_seconds: float) -> None:
-        """Send the releases again. The usual reply is "lost", because they were not undone."""
+        """Send the releases again. Usually they were not undone, and this changes nothing."""
         ordered = sorted(releases, key=lambda release: release.key)  # the order of the mutexes
         for first in range(0, len(ordered), CHUNK):
             chunk = ordered[first : first + CHUNK]

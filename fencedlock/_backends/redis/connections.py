@@ -206,7 +206,7 @@ class Connections:
             self._wake_waiter_or_close()
         return reply
 
-    def converse(  # noqa: C901, PLR0912, PLR0915 - inlined, because every request runs it
+    def converse(  # noqa: C901, PLR0912 - inlined, because every request runs it
         self,
         packed: bytes,
         timeout_seconds: float,
@@ -281,8 +281,6 @@ class Connections:
                 now, until, attempts = self._after_failure(
                     error, wire, sent, attempts, timeout_seconds, until, began_at
                 )
-                if wire is not None and self.predates_failover(wire):
-                    sent = 0
                 waited = True
             else:
                 if self._waiting or self._closed:
@@ -295,10 +293,6 @@ class Connections:
                 by_text = True
                 waited = True
                 sent -= 1
-
-    def predates_failover(self, wire: Wire) -> bool:
-        """Return True if the connection was opened before the master changed."""
-        return wire.generation != self._generation
 
     def _reply_timeout(self, wire: Wire, now: float, until: float) -> float:
         """Return the timeout for the next request on this connection."""
@@ -416,7 +410,7 @@ class Connections:
             if not isinstance(error, Exception):
                 raise
             raise self._connector.connecting_error(error) from error
-        if self.predates_failover(wire):  # The connection leads to the former master.
+        if wire.generation != self._generation:  # The connection leads to the former master.
             self.drop(wire)
             return self._open(known, until)
         self._callbacks.on_new()
@@ -491,9 +485,7 @@ class Connections:
     def hang_up(self) -> None:
         """Shut down all connections, even those in use, because the master has changed.
 
-        Later requests go to whichever server the address resolves to by then. Requests to the
-        former master do not count as sent to the new one. So a hold that the new master does not
-        know is reported as lost, and not as released by an earlier copy of the request.
+        Later requests go to whichever server the address resolves to by then.
         """
         self._generation += 1
         self._callbacks.on_failure()

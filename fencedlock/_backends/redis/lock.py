@@ -363,15 +363,6 @@ def read_release_response(reply: bytes, sent: int) -> ReleaseResponse:
     """Parse the reply to a release request that was sent ``sent`` times."""
     if reply == b"+released\r\n":
         return RELEASED
-    return NotOurs(ended=_number(reply, b"+lost"), replayed=sent > 1)
-
-
-def _number(reply: bytes, word: bytes) -> int:
-    """Return the number in a reply that consists of ``word`` and a number."""
-    try:
-        said, number = reply.split()
-        if said == word:
-            return int(number)
-    except (AttributeError, ValueError):
-        pass
+    if reply in (b"+repeated\r\n", b"+lost\r\n"):
+        return NotOurs(was_released=reply == b"+repeated\r\n", replayed=sent > 1)
     raise BackendError(f"the lock server sent an invalid response: {reply!r:.200}")

@@ -366,10 +366,7 @@ class Pipe:
             )
         refusal = self._connections.refusal(error)
         now = now_seconds()
-        predates_failover = self._connections.predates_failover(wire)
         for request in list(self._in_flight):
-            if predates_failover:
-                request.sent = 0  # Sends to the former master do not count.
             if garbled or request.sent > 1 or now >= request.give_up_at:
                 self._fail(deque([request]), refusal)
         self._requeue()

@@ -144,7 +144,7 @@ def test_a_repeated_request_gets_the_same_slots(calls: Calls) -> None:
     assert calls.acquire("a", 2, limit=4)[:6] == first[:6]
     assert calls.release("a", first[2]) == ["released"]
     assert calls.acquire("b", 4, limit=4)[0] == "granted"
-    assert calls.release("a", first[2]) == ["lost", first[2]]
+    assert calls.release("a", first[2]) == ["repeated"]
     assert calls.renew("a", first[2])[0] == "lost"
     assert calls.acquire("c", 1, limit=4)[0] == "busy"
 

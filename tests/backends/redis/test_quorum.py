@@ -387,6 +387,24 @@ def test_a_release_is_retried_on_a_server_that_was_down(
         eventually(lambda: not alone.inspect("x").locked)
 
 
+@pytest.mark.parametrize("is_third_up", [True, False])
+def test_a_release_needs_a_majority_if_one_server_does_not_know_the_hold(
+    is_third_up: bool, nodes: list[RedisServer], connect: Connect
+) -> None:
+    """An operator may have broken the lock on the second server and on the third."""
+    lock = connect(url_of(nodes), ttl=600).Lock("x")
+    lock.acquire()
+    lock.renew()
+    eventually(lambda: know_token(nodes, lock.token))
+    nodes[1].wipe("x")
+    if is_third_up:
+        lock.release()
+        return
+    nodes[2].kill()
+    with pytest.raises(fencedlock.LockLostError):
+        lock.release()
+
+
 @pytest.fixture
 def lasting(own_server: NewRedis) -> list[RedisServer]:
     """Servers that keep all their data across a restart."""

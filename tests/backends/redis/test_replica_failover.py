@@ -6,7 +6,6 @@ import socket
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +13,7 @@ import pytest
 
 from fencedlock import FencingToken, LockLostError
 from fencedlock._api.handle import handle_of
-from fencedlock._backends.redis.scripts import pack, scripts_of, with_text
-from fencedlock._platform.clock import now_seconds
+from fencedlock._backends.redis.scripts import scripts_of, with_text
 from tests.support.any_server import make_server
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.hand_offs import notified_hand_off
@@ -270,21 +268,3 @@ def test_a_subscriber_moves_to_the_new_server_despite_a_failed_check(
     with remote.RLock("x"), second.client() as raw:
         eventually(lambda: asked > 0)
         eventually(lambda: raw.pubsub_numsub(f"fencedlock:inbox:{remote.id}")[0][1] == 1, 8)
-
-
-def test_a_request_sent_to_the_old_master_is_not_counted_as_sent(
-    server: RedisServer, connect: Connect, proxy: Callable[..., Proxy]
-) -> None:
-    """Otherwise a hold that the new master has lost would seem released by an earlier attempt."""
-    wire = proxy(server)
-    client = connect(wire.url, ttl=30)
-    client.ping()
-    connections: Any = client._state.backend.connections  # type: ignore[attr-defined]
-    fates = iter([LOSE])
-    wire.rule = lambda request: next(fates, None) if b"PING" in request else None
-    before = len(wire.requests)
-    with ThreadPoolExecutor() as threads:
-        asked = threads.submit(connections.converse, pack("PING"), 20, now_seconds(), 2)
-        wire.wait_for(lambda: len(wire.requests) > before)
-        connections.hang_up()
-        assert asked.result(20) == (b"+PONG\r\n", 1)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import fencedlock
+from fencedlock._backends.redis.scripts import lock_key
 from tests.support.fixture_types import Connect, NewRedis
+from tests.support.proxy import HOLD_AND_CUT, Proxy
 from tests.support.servers import RedisServer
 
 
@@ -71,3 +74,30 @@ def test_reconnecting_raises_the_floor_only_to_the_server_clock(
     with server.client() as raw:
         seconds, micros = raw.time()
     assert abs(backend.floors.of_all - (seconds * 10**6 + micros)) < 60 * 10**6
+
+
+@pytest.mark.parametrize("kind", ["Lock", "Semaphore"])
+def test_a_repeated_release_reports_a_grant_that_the_server_has_rolled_back(
+    kind: str, server: RedisServer, proxy: Callable[..., Proxy], connect: Connect, name: str
+) -> None:
+    """A snapshot or a lagging replica has clean releases from before and after the lost hold."""
+
+    def lock_of(client: fencedlock.Client) -> Any:
+        return client.Lock(name) if kind == "Lock" else client.Semaphore(name, 1).permit()
+
+    wire = proxy(server)
+    held = lock_of(connect(wire.url, ttl=600))
+    other = lock_of(connect(server.url))
+    with held:
+        pass
+    with server.client() as raw:
+        key = lock_key("fencedlock", name)
+        snapshot: Any = raw.dump(key)
+        held.acquire()
+        raw.restore(key, 600_000, snapshot, replace=True)
+    with other:
+        pass
+    wire.rule = lambda request: None if wire.held or b"EVAL" not in request else HOLD_AND_CUT
+    with pytest.raises(fencedlock.LockLostError):
+        held.release()
+    assert wire.held

@@ -108,6 +108,8 @@ class Hold:
     """The time at which an error first told the owner of the loss."""
     told_at: float = math.inf
     """The time at which ``on_lost`` was called."""
+    is_confirmed: bool = False
+    """True if the server has answered its release or detachment, and no error was raised."""
     was_open: bool = False
     """True if its owner has ended without a word about its end."""
     is_attached: bool = False
@@ -327,7 +329,10 @@ class History:
         if operation.got.get("lost"):
             hold.lost_at = min(hold.lost_at, operation.returned)
             hold.over = min(hold.over, operation.returned)
+        elif operation.what == "release":
+            hold.is_confirmed = operation.outcome == OK and operation.got["answered"]
         elif operation.what == "detach":
+            hold.is_confirmed = operation.outcome == OK
             if not operation.got.get("owned"):
                 hold.over = min(hold.over, operation.invoked)
         elif operation.what == "renew":

@@ -61,6 +61,15 @@ def release_without_compare() -> None:
     )
 
 
+def later_token_as_proof() -> None:
+    """A repeated release counts as done if a later token was issued, even by an empty server."""
+    _rewrite(
+        SCRIPTS.release,
+        "string.find(',' .. (held[5] or ''), ',' .. token .. ',', 1, true)",
+        "was.issued > tonumber(token) and was.hold_abandoned == '0'",
+    )
+
+
 def plain_counter() -> None:
     """Tokens come from a plain counter, which begins again when the server has lost its data."""
     _leave_ordinary_cases_to_the_others()
@@ -275,6 +284,9 @@ def in_durable_commits(setting: str, value: str) -> Plant:
 
 PLANTS: dict[str, Plant] = {
     "release without compare": Plant(release_without_compare, ("late-packets",), ("exclusion",)),
+    "later token as proof": Plant(
+        later_token_as_proof, ("wipe-server", "lose-replies"), ("silent losses",)
+    ),
     "plain counter": Plant(plain_counter, ("wipe-server",), ("rising tokens",)),
     "grant to the dead": Plant(grant_to_the_dead, ("kill-client",), ("progress", "recovery")),
     "deadline from the reply": Plant(deadline_from_the_reply, ("delay",), ("deadlines",)),

@@ -49,6 +49,10 @@ CRASHES = (*FAILOVERS, "restart-server", "crash-after-grant", "crash-behind-pool
 """The names of faults in which PostgreSQL may undo a release that it has answered."""
 
 
+SPLITTING = (*DEPOSING, "fail-over", "freeze-master")
+"""The names of failovers after which the old master or primary may still confirm a release."""
+
+
 MAX_SESSIONS = 8
 """The most server processes of PostgreSQL for one client: up to five connections, and a few that it
 has given up and that have not ended yet.
@@ -414,6 +418,38 @@ def loss(history: History, bounds: Bounds) -> Found:
             )
 
 
+def silent_losses(history: History, bounds: Bounds) -> Found:
+    """A holder whose hold was lost is told, at the latest by its release or its detachment.
+
+    A hold is known to be lost after a restart without data, after its forced release, and after a
+    later grant. A holder whose release got no response has a warning, and knows of the doubt.
+    """
+    wipes = [fault for fault in history.faults if fault.name == "wipe-server"]
+    splitting = Windows(fault for fault in history.faults if fault.name in SPLITTING)
+    reviving = _reviving(history)
+    for holds in _by_lock(history.holds).values():
+        holds.sort(key=lambda hold: hold.granted)
+        for place, hold in enumerate(holds):
+            is_silent = hold.is_confirmed and hold.told_at == math.inf
+            if not is_silent or splitting.meet(hold.requested, hold.over):
+                continue
+            lost_by = [
+                f"the restart at {wipe.begun:.6f}"
+                for wipe in wipes
+                if hold.granted < wipe.begun and wipe.healed < hold.over
+            ]
+            forced_at = history.forced_at(hold.lock, hold.grant)
+            if forced_at < hold.over and not reviving.meet(forced_at, hold.over):
+                lost_by.append(f"its forced release at {forced_at:.6f}")
+            end = bisect.bisect_left(holds, hold.over, place + 1, key=lambda each: each.granted)
+            # The owner of an earlier grant may hear of it late.
+            lost_by += [
+                _said(other) for other in holds[place + 1 : end] if other.grant > hold.grant
+            ]
+            if lost_by:
+                yield f"{_said(hold)} ended without an error, after {lost_by[0]}"
+
+
 def renewals(history: History, bounds: Bounds) -> Found:
     """A renewal that begins after a forced release has returned does not succeed."""
     reviving = _reviving(history)
@@ -707,6 +743,7 @@ RULES: dict[str, Rule] = {
     "passing": passing,
     "deadlines": deadlines,
     "loss": loss,
+    "silent losses": silent_losses,
     "renewals": renewals,
     "forced releases": forced_releases,
     "needless losses": needless_losses,

@@ -60,9 +60,10 @@ class Story:
         *,
         deadline: float = 1000.0,
         lost: bool = False,
+        answered: bool = True,
         lock: str = "fair",
     ) -> None:
-        got: dict[str, Any] = {"lost": True} if lost else {"answered": True}
+        got: dict[str, Any] = {"lost": True} if lost else {"answered": answered}
         self.operation(
             who,
             "release",

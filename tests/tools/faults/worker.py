@@ -645,7 +645,6 @@ class Contender:
                 return  # the exception came before the release began
             self.write(OK, what, lock, answered=False, depth=hold.depth, token=hold.token)
         else:
-            answered = _local.answered and not hold.reason  # after a check, a loss is only logged
             # An heir that has already used the lock is not listed, and did not wait for the server.
             heirs = [queue.heir for queue in self.worker.client._state.queues.in_batches()]
             passed_to = next((heir.id for heir in heirs if heir and heir.inherited is hold), "")
@@ -653,7 +652,7 @@ class Contender:
                 OK,
                 what,
                 lock,
-                answered=answered and not hold.is_settled,
+                answered=_local.answered and not hold.is_settled,
                 passed_to=passed_to,
                 depth=hold.depth,
                 token=hold.token,

@@ -49,6 +49,8 @@ class RedisComparison(Comparison):
         expected, answer = step(before, arguments, now_us, listens)
         said, after = _words(reply)[0], lock_of(server.store, keys, server.time_us())
         impossible = ""
+        if said == "repeated":  # Only the client tells this from "lost". A rule checks its verdict.
+            said = "lost"
         if said != answer[0] or not equal(before, expected, after):
             impossible = (
                 f"{name} {arguments} answers {reply} and turns {before} into {after}, "

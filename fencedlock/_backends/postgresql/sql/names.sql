@@ -29,6 +29,13 @@ BEGIN
     RETURN l;
 END $$;
 
+-- Returns the column released after one more release. It keeps RECORDED_RELEASES grants, newest
+-- first. Only this record lets a repeated release count as done. This function is inlined.
+CREATE OR REPLACE FUNCTION fencedlock.with_release_v1(p_released bigint[], p_grant bigint)
+RETURNS bigint[] LANGUAGE sql IMMUTABLE AS $$
+    SELECT pg_catalog.array_prepend(p_grant, p_released[1:15])
+$$;
+
 -- Returns the row of a lock. All its fields are NULL if there is none.
 CREATE OR REPLACE FUNCTION fencedlock.load_v1(p_key text, p_now_us bigint)
 RETURNS fencedlock.locks LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -59,7 +66,7 @@ BEGIN
             granted_in = l.granted_in, kind = l.kind, holders = l.holders, permits = l.permits,
             taken = l.taken, has_writer = l.has_writer, soonest_us = l.soonest_us,
             clients = l.clients, last_limit = l.last_limit, readers_token = l.readers_token,
-            abandoned_slots = l.abandoned_slots, lost_grant = l.lost_grant
+            abandoned_slots = l.abandoned_slots, released = l.released
         WHERE ctid = (
             SELECT ctid FROM fencedlock.locks WHERE key = l.key AND era = l.era
             FOR NO KEY UPDATE NOWAIT

@@ -137,7 +137,7 @@ END $$;
 -- Ends a hold and offers the lock to the next waiter. With a successor, the lock instead stays
 -- closed for p_succession_us, and belongs to that successor with the same token.
 -- p_tombstone_us: until when an unanswered request of the claim may still arrive, or 0.
--- Returns: released | lost <the highest token that is known to have been released, or 0>
+-- Returns: released | repeated (an earlier request has released this hold) | lost
 CREATE OR REPLACE FUNCTION fencedlock.release_v1(
     p_key text, p_long_name text, p_claim text, p_token bigint, p_tombstone_us bigint,
     p_successor text, p_succession_us bigint, p_is_durable boolean, p_deadline_us bigint
@@ -145,11 +145,13 @@ CREATE OR REPLACE FUNCTION fencedlock.release_v1(
 DECLARE
     now_us bigint := fencedlock.begin_v1(p_key, p_deadline_us);
     l fencedlock.locks;
-    ended bigint;
+    reply text;
 BEGIN
     -- The ordinary release is a fast twin of free_v1, for a claim without unanswered requests.
     IF p_tombstone_us = 0 AND p_successor IS NULL THEN
-        UPDATE fencedlock.locks SET claim = NULL, abandoned = false, until_us = now_us
+        UPDATE fencedlock.locks SET
+            claim = NULL, abandoned = false, until_us = now_us,
+            released = fencedlock.with_release_v1(released, p_token)
         WHERE ctid = (
             SELECT ctid FROM fencedlock.locks
             WHERE ctid = (
@@ -173,17 +175,15 @@ BEGIN
         PERFORM fencedlock.save_v1(l);
     END IF;
     IF (l.claim = p_claim AND l.token = p_token) IS NOT TRUE THEN
-        ended := CASE
-            WHEN l.claim = 'kept' THEN l.token
-            WHEN l.abandoned OR l.key IS NULL THEN 0
-            WHEN l.claim IS NULL THEN l.token
-            ELSE l.token - 1
-        END;
-        RETURN concat_ws(chr(9), 'lost ' || ended, fencedlock.offer_v1(l, p_is_durable));
+        reply := CASE WHEN p_token = ANY (l.released) THEN 'repeated' ELSE 'lost' END;
+        RETURN concat_ws(chr(9), reply, fencedlock.offer_v1(l, p_is_durable));
     END IF;
     -- A client also sends a release with a tombstone for a hold that it knows to be lost.
     IF l.until_us <= now_us AND (p_tombstone_us > 0 OR p_successor IS NOT NULL) THEN
-        RETURN concat_ws(chr(9), 'lost 0', fencedlock.free_v1(l, true, p_is_durable));
+        RETURN concat_ws(chr(9), 'lost', fencedlock.free_v1(l, true, p_is_durable));
+    END IF;
+    IF p_successor IS NULL OR p_successor = 'kept' THEN
+        l.released := fencedlock.with_release_v1(l.released, p_token);
     END IF;
     IF p_successor IS NULL THEN
         RETURN concat_ws(chr(9), 'released', fencedlock.free_v1(l, false, p_is_durable));
@@ -205,7 +205,6 @@ DECLARE
     h fencedlock.holders;
     is_lost boolean;
     reply text;
-    ended bigint;
 BEGIN
     -- The ordinary release of a permit has a fast twin.
     IF p_tombstone_us = 0 AND p_successor IS NULL THEN
@@ -223,8 +222,11 @@ BEGIN
     END IF;
     IF h.state IS DISTINCT FROM 'held' THEN
         PERFORM fencedlock.confirm_v1() WHERE p_is_durable;  -- as in release_v1
-        ended := CASE WHEN l.token >= p_grant THEN nullif(p_grant, l.lost_grant) END;
-        reply := CASE h.state WHEN 'delayed' THEN 'released' ELSE 'lost ' || coalesce(ended, 0) END;
+        reply := CASE
+            WHEN h.state = 'delayed' THEN 'released'
+            WHEN p_grant = ANY (l.released) THEN 'repeated'
+            ELSE 'lost'
+        END;
         RETURN concat_ws(chr(9), reply, fencedlock.offer_v1(l, p_is_durable));
     END IF;
     IF p_successor IS NOT NULL AND NOT is_lost THEN
@@ -233,10 +235,13 @@ BEGIN
             chr(9), 'released', fencedlock.set_shared_lease_v1(h, p_succession_us, p_is_durable)
         );
     END IF;
+    IF NOT is_lost THEN
+        l.released := fencedlock.with_release_v1(l.released, p_grant);
+    END IF;
     l := fencedlock.record_ending_v1(l, h, is_lost);
     RETURN concat_ws(
         chr(9),
-        CASE WHEN is_lost THEN 'lost 0' ELSE 'released' END,
+        CASE WHEN is_lost THEN 'lost' ELSE 'released' END,
         fencedlock.free_shared_v1(l, h, p_is_durable)
     );
 END $$;

@@ -231,7 +231,6 @@ BEGIN
         l.abandoned := p_is_abandoned;
     END IF;
     IF p_is_abandoned THEN
-        l.lost_grant := h.grant_number;
         IF (l.abandoned_slots @> h.slots) IS NOT TRUE THEN
             l.abandoned_slots := nullif(l.abandoned_slots || h.slots, '{}');
         END IF;

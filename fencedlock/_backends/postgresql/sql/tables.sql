@@ -37,6 +37,7 @@ CREATE TABLE IF NOT EXISTS fencedlock.locks (
     depth integer NOT NULL DEFAULT 1,  -- the holder's reentrancy count
     operation bigint NOT NULL DEFAULT 0,  -- orders the holder's changes of depth and lease_us
     abandoned boolean NOT NULL DEFAULT false,  -- the hold before this claim was not released
+    released bigint[],  -- the grants of the latest releases; see with_release_v1
     queue_from bigint,  -- no waiter has a lower ticket; NULL only if nobody waits
     tombstones_until_us bigint NOT NULL DEFAULT 0,
     granted_in bigint,  -- a checked transaction that was open at the grant; see grant_v1
@@ -52,7 +53,6 @@ CREATE TABLE IF NOT EXISTS fencedlock.locks (
     last_limit bigint,  -- the limit of the latest grant
     readers_token bigint,  -- the token of the latest reader
     abandoned_slots integer[],  -- the slots whose last hold was not released
-    lost_grant bigint,  -- the last grant that was not released
     PRIMARY KEY (key, era)
 ) WITH (fillfactor = 50);  -- leaves room for updates that need no new index entry
 

@@ -61,15 +61,6 @@ local function read_lock()
   }
 end
 
--- Returns the highest token whose hold is known to have been released, or '0'. The result is meant
--- for a claim that does not hold the lock.
-local function ended_of(was)
-  if was.owner and was.owner ~= 'kept' then
-    return was.hold_abandoned == '0' and string.format('%.0f', was.issued - 1) or '0'
-  end
-  return was.abandoned == '0' and was.token or '0'
-end
-
 -- Removes the fields that belong only to the last hold.
 -- was: see read_lock. was.abandoned is the value that the next holder must receive.
 local function forget_hold(was)

@@ -82,15 +82,3 @@ local function hand_off(was, channels, first, caller, caller_lease_ms)
   end
   return winner, token
 end
-
--- Finishes a script that could not end a hold because the lease had expired. Returns the reply.
--- If nobody has held the lock since, the lock is handed off now. Otherwise a delayed request of the
--- claim would find the claim still recorded as the owner, and would get the lock again.
-local function lost(was, claim, token, channels)
-  local ended = ended_of(was)
-  if was.owner == claim and was.token == token then
-    hand_off(was, channels)
-  end
-  settle(was)
-  return answer('lost', ended)
-end

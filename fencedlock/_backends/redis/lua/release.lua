@@ -7,18 +7,20 @@
 -- ARGV: 1 claim, 2 token, 3 tombstone_until_us (0 if no request of this claim is outstanding),
 --       4 channels (see queue.lua). With a successor, argument 3 is not 0 and these follow:
 --       5 successor, 6 lease_ms, 7 the successor's token, which comes from the batch
--- Replies: released | lost ended
+-- Replies: released | repeated (an earlier request has released this hold) | lost
 -- Both the claim and the token must match. HDEL or ZPOPMIN is the first write, so that the script
 -- also works at maxmemory.
 --@include keys
 local claim, token, channels = ARGV[1], ARGV[2], ARGV[4]
-local held = call('HMGET', lock, 'owner', 'token', 'more', 'format')
+local held = call('HMGET', lock, 'owner', 'token', 'more', 'format', 'released')
 local stored_format = held[4]
 --@include format
 local ours, more = held[1] == claim and held[2] == token, held[3]
+local released = string.sub(token .. ',' .. (held[5] or ''), 1, RELEASED_BYTES)
 -- The ordinary case is a fast path that defines no functions: nobody waits.
 if ours and not more and ARGV[3] == '0' then
   call('HDEL', lock, 'owner')
+  call('HSET', lock, 'released', released)
   return { ok = 'released' }
 end
 
@@ -28,6 +30,7 @@ if ours and more == 'q' and ARGV[3] == '0' then
   first = call('ZPOPMIN', queue)
   if not first[1] then -- nobody waits any more
     call('HDEL', lock, 'owner', 'more')
+    call('HSET', lock, 'released', released)
     return { ok = 'released' }
   end
   -- The ordinary hand-over is a fast path, as in acquire.lua: the next waiter has the longest
@@ -39,7 +42,7 @@ if ours and more == 'q' and ARGV[3] == '0' then
   local counts = inbox and redis.pcall('PUBSUB', 'NUMSUB', inbox)
   if (not counts or counts[2] ~= 0) and left_us > 0 and left_us <= MAX_SPAN_MS * 1000 and tonumber(span_ms) == MAX_SPAN_MS and floor + BATCH <= now_us
     and issued + BATCH <= now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
-    call('HSET', lock, 'owner', successor, 'token', now, 'holder', holder, 'beat', now .. ' ' .. ticket .. ' ' .. span_ms)
+    call('HSET', lock, 'owner', successor, 'token', now, 'holder', holder, 'beat', now .. ' ' .. ticket .. ' ' .. span_ms, 'released', released)
     if type(redis.pcall('PUBLISH', inbox, successor .. ' ' .. now .. ' 0')) == 'table' then
       call('HSET', lock, 'mute', now)
     end
@@ -65,7 +68,13 @@ if ARGV[3] ~= '0' then
   ours = ours and was.left_ms > 0
 end
 if not ours then
-  return lost(was, claim, token, channels)
+  -- The lease may have ended, and nobody has held the lock since. Without a hand-off, a delayed
+  -- request of the claim would find the claim still recorded as the owner, and get the lock again.
+  if was.owner == claim and was.token == token then
+    hand_off(was, channels)
+  end
+  settle(was)
+  return answer(string.find(',' .. (held[5] or ''), ',' .. token .. ',', 1, true) and 'repeated' or 'lost')
 end
 if successor then
   call('HDEL', lock, 'operation', 'count')
@@ -77,6 +86,9 @@ if successor then
 else
   was.abandoned = '0'
   hand_off(was, channels, first)
+end
+if not successor or successor == 'kept' then
+  call('HSET', lock, 'released', released)
 end
 settle(was)
 return answer('released')

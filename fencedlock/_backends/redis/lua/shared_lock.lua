@@ -12,12 +12,11 @@
 -- - renew has no count argument.
 -- - 'refused kind' is the reply to a claim on a name that is in use as another kind.
 --
--- The lock's hash has the fields token, ahead, at, uses, last and abandoned (which refers to the
--- last writer), and also these:
+-- The lock's hash has the fields token, ahead, at, uses, last, released and abandoned (which refers
+-- to the last writer), and also these:
 --   kind            the kind of the latest claims. It applies only while there are holders or waiters.
 --   'held <claim>'  'grant allocation permits until_us operation host/pid/thread'
 --   readers         the token that the current readers share
---   lost            the last grant that ended without a release
 --   pool            a summary, which saves most calls from reading all holds. Its words are:
 --     at_us         the time of the last call
 --     soonest_us    a time before which no lease ends
@@ -47,8 +46,8 @@ if is_acquire and now_us > tonumber(ARGV[3]) or OPERATION == 'renew' and now_us 
 end
 local lease_ms, wanted, limit, sponsor, who = string.match(is_acquire and ARGV[4] or '', DEMAND)
 local wanted_kind = (wanted == '0' or wanted == '-1') and 'rwlock' or 'semaphore'
-local kind, issued, ahead_us, abandoned, readers, pool, uses, last, own, stored_format =
-  unpack(call('HMGET', lock, 'kind', 'token', 'ahead', 'abandoned', 'readers', 'pool', 'uses', 'last', 'held ' .. (claim or ''), 'format'))
+local kind, issued, ahead_us, abandoned, readers, pool, uses, last, own, released, stored_format =
+  unpack(call('HMGET', lock, 'kind', 'token', 'ahead', 'abandoned', 'readers', 'pool', 'uses', 'last', 'held ' .. (claim or ''), 'released', 'format'))
 --@include format
 local is_other_kind = is_acquire and kind ~= wanted_kind
 local at_us, soonest_us, count, used, last_limit, widest, writer, slots, clients =
@@ -62,6 +61,11 @@ end
 -- Returns the text with the character at this offset replaced. An offset at the end appends.
 local function with(text, offset, character)
   return string.sub(text, 1, offset) .. character .. string.sub(text, offset + 2)
+end
+
+-- Returns the field 'released' after the release of this hold.
+local function with_release(token)
+  return string.sub(token .. ',' .. (released or ''), 1, RELEASED_BYTES)
 end
 
 local function note_client(owner)
@@ -109,7 +113,7 @@ if writer == '' and not uses and at_us <= now_us and at_us >= now_us - now_us % 
       count, widest = count - 1, 0
       clients = count == 0 and ',' or clients
       call('HDEL', lock, 'held ' .. claim)
-      call('HSET', lock, 'pool', summary())
+      call('HSET', lock, 'pool', summary(), 'released', with_release(token))
       return { ok = 'released' }
     end
   end
@@ -366,7 +370,6 @@ if count > 0 and (now_us >= soonest_us or now_us < at_us or OPERATION == 'inspec
       end
       if tonumber(until_us) <= now_us or OPERATION == 'force_release' and token == ARGV[1] then
         remove(owner, hold, ABANDONED)
-        call('HSET', lock, 'lost', token)
         is_forced = is_forced or tonumber(until_us) > now_us
       else
         soonest_us, own = math.min(soonest_us, until_us), owner == claim and hold or own
@@ -447,10 +450,14 @@ if OPERATION == 'release' then
   add_tombstone(claim, tonumber(ARGV[3]))
   if is_ours and ARGV[5] then -- a lost hold keeps its permits for the lock_delay
     extend(now_us + ARGV[6] * 1000, 2 ^ 31)
+  elseif is_ours then
+    remove(claim, own, RELEASED)
+    call('HSET', lock, 'released', with_release(ARGV[2]))
   elseif own then
-    remove(claim, own, is_ours and RELEASED or ABANDONED)
+    remove(claim, own, ABANDONED)
   end
-  reply, channels = is_ours and 'released' or 'lost ' .. (kind and call('HGET', lock, 'lost') ~= ARGV[2] and ARGV[2] or 0), ARGV[4]
+  local is_repeated = string.find(',' .. (released or ''), ',' .. ARGV[2] .. ',', 1, true)
+  reply, channels = is_ours and 'released' or is_repeated and 'repeated' or 'lost', ARGV[4]
 elseif OPERATION == 'withdraw' then
   leave_queue(claim, ARGV[4])
   add_tombstone(claim, tonumber(ARGV[2]))

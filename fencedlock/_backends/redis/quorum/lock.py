@@ -432,8 +432,9 @@ class QuorumLock:
             return response
 
         def is_enough(results: Sequence[object]) -> bool:
-            lost = len([result for result in results if isinstance(result, NotOurs)])
-            return is_decided(results, lost, len(results) - ballot.majority + 1)
+            if NotOurs not in map(type, results):
+                return majority_responded(results)
+            return is_decided(results, results.count(RELEASED), ballot.majority)
 
         calls = [
             end(index) if vote.may_exist() else None for index, vote in enumerate(ballot.votes)
@@ -457,11 +458,10 @@ class QuorumLock:
         at_server = None if hold is None else self.hold_at(hold, vote)
         if at_server is not None:
             claim = at_server.claim
-            token = at_server.token
             was_lifted = vote.lifts_to > 0
             was_requesting = vote.is_requesting
             response = yield from lock.end(at_server, timeout_seconds, attempts)
-            if isinstance(response, NotOurs) and response.replayed and response.ended >= token:
+            if isinstance(response, NotOurs) and response.replayed and response.was_released:
                 response = RELEASED  # An earlier copy of the request released it.
             if response is RELEASED and not was_requesting:
                 claim.released()
@@ -480,12 +480,12 @@ class QuorumLock:
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
         results = self._end(hold.claim, hold, timeout_seconds, attempts)
         raise_if_no_majority(self._nodes, results)
-        # The hold was lost only if so many servers did not know it that it had no majority left.
+        # If one server does not know the hold, only a majority can show that it was not lost.
         lost = [result for result in results if isinstance(result, NotOurs)]
-        if len(lost) <= len(self._nodes) - self.ensure_ballot(hold.claim).majority:
+        if not lost or results.count(RELEASED) >= self.ensure_ballot(hold.claim).majority:
             return RELEASED
         return NotOurs(
-            ended=max(response.ended for response in lost),
+            was_released=False not in [response.was_released for response in lost],
             replayed=True in [response.replayed for response in lost],
         )
 
