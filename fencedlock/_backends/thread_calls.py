@@ -20,7 +20,7 @@ from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.failures import is_final, record_attempt
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
-from fencedlock._core.retries import MIN_REQUEST_SECONDS
+from fencedlock._core.retries import GRACE_SECONDS, MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.threads import service_executor
 from fencedlock.errors import BackendUnavailableError
@@ -65,7 +65,8 @@ class _Lane:
 
 def _not_sent() -> BackendUnavailableError:
     error = BackendUnavailableError(
-        "the request was not sent, because the lock server did not respond to earlier requests"
+        "the request was not sent, because the lock server did not respond to earlier requests "
+        "in time"
     )
     record_attempt(error, sent=False)
     return error
@@ -227,8 +228,10 @@ class ThreadCalls:
             if claim.give_up_at != math.inf:
                 seconds = max(claim.give_up_at - asked_at, MIN_REQUEST_SECONDS)
                 await asyncio.wait((response,), timeout=seconds)
-                # Callers with longer timeouts may occupy every thread while the server is down.
-                if lane.responded_at < asked_at and request.cancel():
+                if lane.responded_at >= asked_at and not response.done():
+                    seconds = claim.give_up_at + GRACE_SECONDS - now_seconds()
+                    await asyncio.wait((response,), timeout=seconds)
+                if request.cancel():  # Other callers still occupy every thread.
                     raise _not_sent()
             return await response
         finally:

@@ -21,13 +21,16 @@ This lets ``acquire(timeout=0.01)`` get a free lock, and keeps it from mistaking
 an unreachable server.
 """
 
-SLOW_RETRY_FACTOR = 4
-"""How much more time a request gets after ``outage_timeout`` has cut it short on a slow server."""
+GRACE_SECONDS = 0.75
+"""How long after its caller's timeout a request may still start, if the server is only slow.
+
+This also ends a wait for a connection or a thread behind the client's other callers.
+"""
 
 SHORT_SECONDS = 0.25
-"""The error of a request that had less time than this is not reported to the caller.
+"""A caller with less time left than this has as good as none.
 
-The last request before a timeout often has almost no time. The error before it is more informative.
+The error of a request that starts so late is not reported: the error before it says more.
 """
 
 

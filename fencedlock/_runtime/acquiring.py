@@ -26,7 +26,13 @@ from fencedlock._core.failures import (
 )
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
-from fencedlock._core.retries import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR, SLOW_SECONDS, Retries
+from fencedlock._core.retries import (
+    GRACE_SECONDS,
+    MIN_REQUEST_SECONDS,
+    SHORT_SECONDS,
+    SLOW_SECONDS,
+    Retries,
+)
 from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import enclosing
@@ -276,30 +282,31 @@ class Acquisition(ABC):
                 seconds = min(self._deadline - now_seconds(), SLOW_SECONDS)
                 await self.sleep(claim, seconds, at_server=False)
 
-    # Every acquisition runs this method, so it is not split into further calls.
     async def _request(self, claim: Claim, join: bool) -> ClaimResponse:  # noqa: C901, PLR0912
         """Request the lock until the server responds. With ``join``, join its queue if it is busy.
 
+        A request gets the time that is left until the caller gives up, which is at its timeout or
+        at the end of the outage timeout. It gets at least ``MIN_REQUEST_SECONDS``, and at most the
+        usual timeout of a request. A request that fails is repeated while there is time left. If
+        the time runs out on a server that is only slow, the outage timeout starts again with 1 s,
+        then 2 s and so on, but no request starts later than ``GRACE_SECONDS`` after the caller's
+        timeout. See decision 42.
+
         Raises:
-            BackendUnavailableError: The server has not responded within the caller's time, or
-                within the outage timeout. See decision 42.
+            BackendUnavailableError: The server has not responded in that time.
         """
         state = self.state
         retries: Retries | None = None
         outage_seconds = state.outage_timeout
-        limit_seconds = (
-            self._limit_in_outage(claim) if state.outage.since else state.silence_seconds
-        )
+        restarts = 0
+        asked_at = now_seconds()
+        give_up_at = min(claim.give_up_at, asked_at + outage_seconds)
+        if claim.queue is not None:  # The part of an outage that it has spent in there counts too.
+            give_up_at = min(give_up_at, claim.queue.give_up_at(claim, outage_seconds))
         while True:
-            give_up_at = claim.give_up_at if retries is None else retries.give_up_at
-            seconds = self.settings.request_seconds
-            if give_up_at != math.inf:
-                seconds = state.seconds_for_claim(claim, give_up_at)
-            is_shortened = seconds > limit_seconds
-            if is_shortened:
-                seconds = limit_seconds
+            until = max(give_up_at, asked_at + MIN_REQUEST_SECONDS)
+            seconds = min(until - asked_at, self.settings.request_seconds)
             existed_before = claim.may_exist
-            asked_at = now_seconds()
             try:
                 if join and not self.is_listening():
                     seconds = await self._listen(claim, seconds)
@@ -312,36 +319,27 @@ class Acquisition(ABC):
             except (BackendError, ConfigurationError) as error:
                 if not was_sent(error):
                     claim.not_sent(existed_before=existed_before)
-                may_be_slow = is_shortened and isinstance(error, BackendUnavailableError)
-                if may_be_slow and state.is_only_slow(claim.bound, asked_at, seconds):
-                    limit_seconds *= SLOW_RETRY_FACTOR
-                    # The next request may fail at once, because this one is still pending.
-                    used_seconds = min(seconds, now_seconds() - asked_at)
-                    outage_seconds = max(outage_seconds, SLOW_RETRY_FACTOR * used_seconds)
-                    self.raise_if_ended()
-                    continue
-                if (
-                    retries is None
-                    and isinstance(error, BackendUnavailableError)
-                    and self._repeats_last_request(claim, error, asked_at)
-                ):
-                    self.raise_if_ended()
-                    _add_lock_name(error, claim)
-                    retries = Retries(claim.give_up_at, outage_seconds)
-                    retries.failed(error, now_seconds())  # to be raised if the repeat fails too
-                    continue
-                _record_failure(state, claim, error, asked_at)
-                if not isinstance(error, BackendUnavailableError) or is_final(error):
-                    raise
-                retries = retries or Retries(claim.give_up_at, outage_seconds)
-                retries.failed(error, now_seconds())
+                if retries is None and self._was_only_slow(claim, error, asked_at, until):
+                    restarts += 1
+                    outage_seconds = MIN_REQUEST_SECONDS * 2**restarts
+                    give_up_at = min(claim.give_up_at, now_seconds() + outage_seconds)
+                else:
+                    _record_failure(state, claim, error, asked_at)
+                    if not isinstance(error, BackendUnavailableError) or is_final(error):
+                        raise
+                    retries = retries or Retries(claim.give_up_at, outage_seconds)
+                    retries.failed(error, now_seconds())
+                    give_up_at = retries.give_up_at
             else:
                 if claim.queue or claim.shared or state.outage.since:
                     _record_response(state, claim, response)
                 return response
-            await self._pause_before_retry(claim, retries)
+            self.raise_if_ended()
+            if retries is not None:
+                await self._pause_before_retry(claim, retries)
             if claim.grant is not None or claim.closed:
                 return claim.grant or Gone()
+            asked_at = now_seconds()
 
     async def _listen(self, claim: Claim, request_seconds: float) -> float:
         """Subscribe to notifications. Return how much of the request's timeout is left."""
@@ -352,7 +350,6 @@ class Acquisition(ABC):
 
     async def _pause_before_retry(self, claim: Claim, retries: Retries) -> None:
         """Sleep until the next retry, or raise the error if there is no time for one."""
-        self.raise_if_ended()
         while claim.blocking and claim.grant is None and not claim.closed:
             seconds = retries.retry_at - now_seconds()
             if seconds <= 0:
@@ -365,26 +362,18 @@ class Acquisition(ABC):
 
     # --- decisions of the loop
 
-    def _limit_in_outage(self, claim: Claim) -> float:
-        """Return the most time for a first request. The part of an outage in the backlog counts."""
-        state = self.state
-        if claim.queue is None:
-            return state.silence_seconds
-        seconds_left = claim.queue.give_up_at(claim, state.outage_timeout) - now_seconds()
-        return min(state.silence_seconds, max(seconds_left, MIN_REQUEST_SECONDS))
-
-    def _repeats_last_request(
-        self, claim: Claim, error: BackendUnavailableError, asked_at: float
+    def _was_only_slow(
+        self, claim: Claim, error: FencedLockError, asked_at: float, until: float
     ) -> bool:
-        """Return True if a short request has outlasted the caller's time on a responding server.
+        """Return True if a request has run out of time on a server that is responding.
 
-        Such a failure does not show an outage. A pause of this process, or the callers ahead of
-        this one, may have used up the time of the request. See decision 42.
+        That does not show an outage. A handshake, a pause of this process or the callers ahead of
+        this one may have used up the time.
         """
-        if is_final(error) or claim.grant is not None or now_seconds() < claim.give_up_at:
+        if not isinstance(error, BackendUnavailableError) or is_final(error):
             return False
-        if claim.give_up_at - asked_at >= 2 * MIN_REQUEST_SECONDS:
-            return False  # The request already had the time for two attempts.
+        if not until - SHORT_SECONDS <= now_seconds() < claim.give_up_at + GRACE_SECONDS:
+            return False
         return self.state.has_responded_since(claim.bound, asked_at)
 
     def _outage_poll_at(self) -> float:
@@ -532,15 +521,11 @@ def _record_failure(
         record_attempt(error, sent=was_sent(error), asked_at=asked_at)
     if isinstance(error, BackendUnavailableError) and not state.closed:
         state.outage.began(error, state.backend.server_of(claim.bound))
-    _add_lock_name(error, claim)
-    if isinstance(error, BackendUnavailableError) and claim.queue and not is_final(error):
-        claim.queue.failed(claim, error)
-
-
-def _add_lock_name(error: FencedLockError, claim: Claim) -> None:
     if isinstance(error, BackendError) and error.lock is None:
         add_context(error, lock=claim.bound.name, owner=claim.id)
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
+    if isinstance(error, BackendUnavailableError) and claim.queue and not is_final(error):
+        claim.queue.failed(claim, error)
 
 
 def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:

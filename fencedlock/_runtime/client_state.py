@@ -19,7 +19,7 @@ from fencedlock._core.backend import Backend, BackendFactory
 from fencedlock._core.claims import BoundLock, Claim, Hold, Owner
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import ClaimResponse
-from fencedlock._core.retries import MIN_REQUEST_SECONDS, SLOW_RETRY_FACTOR
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._core.shared_locks import Allocation, Limit
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import current_greenlet_id
@@ -42,8 +42,8 @@ _T = TypeVar("_T")
 REQUEST_FRACTION_OF_LEASE = 0.3
 """The timeout of a request as a fraction of its lease, which leaves time for a retry."""
 
-MIN_OUTAGE_REQUEST_SECONDS = 0.1
-"""Replaces ``MIN_REQUEST_SECONDS`` while a server is known to be unreachable."""
+SLOW_RETRY_FACTOR = 4
+"""How much more time :meth:`ClientState.ask` gives a server that has turned out to be slow."""
 
 CROWD = 50
 """A lock with this many holders and waiters is costly to inspect, so the result is cached."""
@@ -335,18 +335,13 @@ class ClientState:
 
     def seconds_for_claim(self, claim: Claim, deadline: float) -> float:
         """Return the timeout for a request of a claim whose caller gives up at ``deadline``."""
-        least = MIN_OUTAGE_REQUEST_SECONDS if self.outage.since else MIN_REQUEST_SECONDS
-        return min(self.request_seconds(claim.lease_seconds), max(least, deadline - now_seconds()))
+        seconds = max(MIN_REQUEST_SECONDS, deadline - now_seconds())
+        return min(self.request_seconds(claim.lease_seconds), seconds)
 
     def release_seconds(self, lease_seconds: float) -> float:
         """Return the timeout for each of a caller's two attempts to release a lock."""
         limit_seconds = max(self.outage_timeout / 2, MIN_REQUEST_SECONDS)
         return min(self.request_seconds(lease_seconds), limit_seconds)
-
-    def is_only_slow(self, bound: BoundLock | None, asked_at: float, seconds: float) -> bool:
-        """Return True if the server still responded in the second half of a failed call's time."""
-        halfway_at = min(asked_at + seconds, now_seconds()) - seconds / 2
-        return self.has_responded_since(bound, halfway_at)
 
     def has_responded_since(self, bound: BoundLock | None, since: float) -> bool:
         """Return True if the server of the lock has responded after this local time."""
@@ -361,7 +356,8 @@ class ClientState:
             try:
                 return request(seconds)
             except BackendUnavailableError:
-                if not self.is_only_slow(bound, asked_at, seconds):
+                halfway_at = min(asked_at + seconds, now_seconds()) - seconds / 2
+                if not self.has_responded_since(bound, halfway_at):
                     raise
             seconds *= SLOW_RETRY_FACTOR
         return request(self.backend.request_timeout_seconds)

@@ -16,7 +16,7 @@ from fencedlock._api.handle import handle_of
 from fencedlock._core import claims, retries
 from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
-from fencedlock._core.retries import MIN_REQUEST_SECONDS, SLOW_SECONDS
+from fencedlock._core.retries import GRACE_SECONDS, MIN_REQUEST_SECONDS, SLOW_SECONDS
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime import acquiring, client_state
 from fencedlock._runtime.acquiring import Acquisition
@@ -301,8 +301,8 @@ class TestRequestThatOutlastsTheTimeout:
 
     def test_its_error_is_raised_if_the_repeat_fails_too(self, driver: Driver) -> None:
         assert isinstance(driver.step(1, BackendUnavailableError("late")), Send)
-        with pytest.raises(BackendUnavailableError, match="lock 'x': late"):
-            driver.step(1.5, BackendUnavailableError("not sent"))
+        with pytest.raises(BackendUnavailableError, match="lock 'x': too late"):
+            driver.step(1.5, BackendUnavailableError("too late"))
         assert driver.state.outage.since
 
     def test_it_is_not_repeated_if_a_notification_has_granted_the_lock(
@@ -323,13 +323,26 @@ class TestRequestThatOutlastsTheTimeout:
         with pytest.raises(BackendUnavailableError):
             begin(timeout=0.75).step(1, BackendUnavailableError("late"))
 
-    def test_it_is_not_repeated_if_it_had_a_whole_second(
-        self, begin: Begin, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        driver = begin(timeout=1)
-        monkeypatch.setattr(driver.state.backend, "responded_at", lambda _server: driver.now)
+    def test_it_is_not_repeated_long_after_the_timeout(self, driver: Driver) -> None:
         with pytest.raises(BackendUnavailableError):
-            driver.step(1, BackendUnavailableError("late"))
+            driver.step(0.75 + GRACE_SECONDS, BackendUnavailableError("late"))
+
+
+def test_a_slow_server_gets_more_time_for_each_repeat_until_the_usual_timeout(
+    begin: Begin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver = begin()
+    monkeypatch.setattr(driver.state, "outage_timeout", MIN_REQUEST_SECONDS)
+    monkeypatch.setattr(driver.state.backend, "responded_at", lambda _server: driver.now)
+    assert driver.step(0, Busy()) == Send(join=True, timeout_at=0.5)
+    now = 0.5
+    for seconds in [1, 2, 4, 8, 16, 32, REQUEST_SECONDS]:
+        step = driver.step(now, BackendUnavailableError("late"))
+        assert step == Send(join=True, timeout_at=now + seconds)
+        assert not driver.state.outage.since
+        now += seconds
+    driver.step(now, BackendUnavailableError("late"))
+    assert driver.state.outage.since
 
 
 def test_acquire_without_a_timeout_retries_until_outage_timeout(begin: Begin) -> None:

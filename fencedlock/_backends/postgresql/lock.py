@@ -39,6 +39,7 @@ from fencedlock._core.responses import (
     RenewResponse,
     Waiting,
 )
+from fencedlock._core.retries import GRACE_SECONDS
 from fencedlock._core.shared_locks import WRITE, Allocation, info_of, refusal
 from fencedlock._core.wording import blocked_by
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -120,7 +121,7 @@ class PostgreSQLLock:
             return Gone()
         request = partial(self._acquire_sql, claim, _mode_of(claim, join))
         try:
-            reply = self._server.ask(request, timeout_seconds)
+            reply = self._server.ask(request, timeout_seconds, start_by=_start_by(claim))
         except BackendError as error:
             if not was_sent(error):
                 state.settled(earlier_us)
@@ -326,7 +327,7 @@ class PostgreSQLLock:
             f"{_text(claim.detached)}, {self._is_durable}"
         )
         try:
-            self._call("withdraw_v1", arguments, timeout_seconds)
+            self._call("withdraw_v1", arguments, timeout_seconds, start_by=_start_by(claim))
         except BackendError as error:
             if not has_reason(error, "blocked"):
                 raise
@@ -382,7 +383,9 @@ class PostgreSQLLock:
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         sql = f"SELECT fencedlock.inspect_v1('{self.key}', {detail is not Detail.LOCK_HOLDER})"
-        found = json.loads(self._server.value(sql, timeout_seconds))
+        # This detail only serves a waiter, for example to explain its timeout.
+        start_by = now_seconds() if detail is Detail.NO_LEASES else math.inf
+        found = json.loads(self._server.value(sql, timeout_seconds, start_by))
         row = found["lock"] or {}
         now_us = found["now_us"]
         is_held = row.get("claim") is not None and row["until_us"] > now_us
@@ -413,13 +416,19 @@ class PostgreSQLLock:
         )
 
     def _call(
-        self, function: str, arguments: str, timeout_seconds: float, attempts: int = 1
+        self,
+        function: str,
+        arguments: str,
+        timeout_seconds: float,
+        attempts: int = 1,
+        start_by: float = math.inf,
     ) -> Reply:
         """Call a function whose last argument is the deadline."""
         return self._server.ask(
             lambda deadline_us: f"SELECT fencedlock.{function}({arguments}, {deadline_us})",
             timeout_seconds,
             attempts,
+            start_by=start_by,
         )
 
 
@@ -433,6 +442,11 @@ def _holder_of(row: dict[str, Any], now_us: int) -> Holder:
         remaining=(row["until_us"] - now_us) / 1e6,
         since=row["since_us"] / 1e6,
     )
+
+
+def _start_by(claim: Claim) -> float:
+    """Return when a request of this claim stops waiting for a connection."""
+    return claim.give_up_at + GRACE_SECONDS
 
 
 def _read_in(claim: Claim) -> int:

@@ -19,6 +19,7 @@ from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Target
 from fencedlock._backends.postgresql.slot import LAST_CANCEL_SECONDS, Slot
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex, wait_without_mutexes
 from fencedlock._platform.process import reset_if_forked
@@ -60,9 +61,16 @@ class Loan:
     """
 
     def __init__(
-        self, timeout_seconds: float, *, is_urgent: bool = False, latest: float = math.inf
+        self,
+        timeout_seconds: float,
+        *,
+        is_urgent: bool = False,
+        latest: float = math.inf,
+        start_by: float = math.inf,
     ) -> None:
         self._latest = latest
+        self.start_by: float = start_by
+        """From this time on, the time in the queue always counts, because the caller must leave."""
         self.timeout_seconds: float = timeout_seconds
         self.until: float = now_seconds() + timeout_seconds
         """The deadline. Time in the queue does not count while the server serves other callers."""
@@ -78,8 +86,9 @@ class Loan:
         return max(self.until, min(now_seconds() + connection.patience_seconds, self._latest))
 
     def restart(self) -> None:
-        """Count the timeout from now."""
-        self.until = now_seconds() + self.timeout_seconds
+        """Count the timeout from now. It gets shorter as ``start_by`` comes near."""
+        now = now_seconds()
+        self.until = now + min(self.timeout_seconds, max(MIN_REQUEST_SECONDS, self.start_by - now))
 
     def is_stalled(self) -> bool:
         """Return True if the thread runs other code, which may be waiting for other requests."""
@@ -265,9 +274,11 @@ class Pool:
                 wait_without_mutexes(partial(loan.wakeup.wait, seconds))
             if not loan.is_urgent:
                 seconds = max(loan.timeout_seconds, self._patience_seconds)
-                loan.until = max(loan.until, self.responded_at + seconds)
+                loan.until = max(loan.until, min(self.responded_at + seconds, loan.start_by))
             if now_seconds() >= loan.until:
                 why = "it has not responded to earlier requests"
+                if self.responded_at > loan.until - loan.timeout_seconds:
+                    why = "all connections were busy with other requests: increase max_connections"
                 raise refusals.unavailable(self._target, why, sent=False)
 
     def _lent(self) -> dict[Slot, Loan]:

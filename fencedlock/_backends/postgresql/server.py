@@ -124,9 +124,10 @@ class Server:
         self.pool.leave_hosts_except(host)
         self.listening.leave_host()
 
-    def value(self, sql: str, timeout_seconds: float) -> str:
-        """Run one SELECT that needs no deadline, and return its value."""
-        return self.ask(lambda _deadline_us: OWN_PATH + sql, timeout_seconds).values[0]
+    def value(self, sql: str, timeout_seconds: float, start_by: float = math.inf) -> str:
+        """Run one SELECT that needs no deadline, and return its value. See :meth:`ask`."""
+        reply = self.ask(lambda _deadline_us: OWN_PATH + sql, timeout_seconds, start_by=start_by)
+        return reply.values[0]
 
     def check_primary(self, timeout_seconds: float) -> None:
         """Leave the current host if it can't commit and the URL has others.
@@ -181,6 +182,7 @@ class Server:
         *,
         is_urgent: bool = False,
         latest: float = math.inf,
+        start_by: float = math.inf,
     ) -> Reply:
         """Send a request, which must be safe to repeat, and return the reply.
 
@@ -191,6 +193,7 @@ class Server:
                 after it has been idle does not count, because a new one will probably work.
             is_urgent: True if the request must not queue behind others.
             latest: A timeout that is too short for a round trip is extended, up to this time.
+            start_by: The wait behind other requests can outlast the timeout, up to this time.
 
         Raises:
             BackendError: The server has refused the request, or has not responded.
@@ -199,7 +202,7 @@ class Server:
         is_replayed = False
         may_reconnect = True
         while True:
-            loan = Loan(timeout_seconds, is_urgent=is_urgent, latest=latest)
+            loan = Loan(timeout_seconds, is_urgent=is_urgent, latest=latest, start_by=start_by)
             connection = None
             try:
                 connection = self.pool.take(loan)

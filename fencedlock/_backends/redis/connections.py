@@ -23,9 +23,14 @@ from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.failures import record_attempt
 from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import raise_if_handlers, raised_by_handler
+from fencedlock._platform.interrupts import (
+    raise_if_handlers,
+    raised_by_handler,
+    wait_without_mutexes,
+)
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.sockets import is_plain
+from fencedlock._platform.threads import run_in_background
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -104,8 +109,9 @@ class _Retry(NamedTuple):
 class Connections:
     """The pool of connections for requests.
 
-    A request takes an idle connection, or opens a new one in its own thread. If too many
-    connections are in use, it waits until one is returned.
+    A request takes an idle connection, or opens a new one. If too many connections are in use, it
+    waits until one is returned. A request with a short timeout leaves the handshake to another
+    thread, so that a later request can use the connection if this one has to leave.
 
     The pool counts its connections through weak references. A connection that is lost to an
     interrupt therefore stops counting as soon as it is garbage-collected.
@@ -125,8 +131,11 @@ class Connections:
     - ``_closed``: :meth:`close` and :meth:`forget`. It is never cleared.
     """
 
-    def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
+    def __init__(
+        self, connector: Connector, callbacks: ConnectionCallbacks, handshake_seconds: float
+    ) -> None:
         self._connector = connector
+        self._handshake_seconds = handshake_seconds
         self.progress: Progress = connector.progress
         self._idle: list[Wire] = []
         self._known: set[weakref.ref[Wire]] = set()
@@ -381,7 +390,30 @@ class Connections:
                 wakeup.wait(min(left, POLL_SECONDS))
         finally:
             self._waiting.pop(wakeup, None)
-        return self._open(self._known, until)
+        if urgent or until - now_seconds() >= self._handshake_seconds / 2:
+            return self._open(self._known, until)
+        return self._open_in_background(until)
+
+    def _open_in_background(self, until: float) -> Wire:
+        """Like :meth:`_open`, but the handshake goes on after ``until``, and is not wasted."""
+        errors: list[FencedLockError] = []
+
+        def open_idle() -> None:
+            try:
+                self._idle.append(self._open(self._known, now_seconds() + self._handshake_seconds))
+            except FencedLockError as error:
+                errors.append(error.with_traceback(None))  # The traceback refers to the list.
+            self._wake_waiter_or_close()
+
+        worker = run_in_background(open_idle, "fencedlock-connect")
+        has_ended = wait_without_mutexes(partial(worker.wait, until - now_seconds()))
+        with suppress(IndexError):
+            return self._idle.pop()
+        if errors:
+            raise errors.pop()
+        if not has_ended or now_seconds() >= until:
+            raise self._connector.connecting_error(TimeoutError("timed out"))
+        return self._take(until - now_seconds())  # Another thread has taken the connection.
 
     def open_dedicated(self, timeout_seconds: float) -> Wire:
         """Open a dedicated connection, which the caller must later pass to :meth:`drop`.
@@ -538,10 +570,11 @@ class ConfirmedConnections(Connections):
         self,
         connector: Connector,
         callbacks: ConnectionCallbacks,
+        handshake_seconds: float,
         min_replicas: int,
         scripts: Scripts,
     ) -> None:
-        super().__init__(connector, callbacks)
+        super().__init__(connector, callbacks, handshake_seconds)
         self._min_replicas = min_replicas
         self._unconfirmed = (
             scripts.release.head.encode(),

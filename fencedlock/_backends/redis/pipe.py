@@ -307,9 +307,10 @@ class Pipe:
     def _open(self) -> None:
         if self._opening is not None or self._closed:
             return
-        seconds = max(request.give_up_at for request in self._backlog) - now_seconds()
-        try:
-            self._opening = self._threads.submit(self._connections.open_dedicated, seconds)
+        try:  # The handshake may outlast these requests, and then serves later ones.
+            self._opening = self._threads.submit(
+                self._connections.open_dedicated, self._silence_seconds
+            )
         except RuntimeError as error:  # The interpreter is shutting down.
             self._fail(self._backlog, BackendUnavailableError(f"can't start a thread: {error}"))
             return

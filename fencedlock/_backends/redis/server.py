@@ -137,10 +137,11 @@ class RedisServer(ServerTime):
         callbacks = ConnectionCallbacks(
             on_new=self._connected_anew, on_failure=self.suspect_failover, on_switch=self._switched
         )
+        seconds = self.request_timeout_seconds
         self.connections: Connections = (
-            ConfirmedConnections(connector, callbacks, settings.min_replicas, self.scripts)
+            ConfirmedConnections(connector, callbacks, seconds, settings.min_replicas, self.scripts)
             if settings.min_replicas
-            else Connections(connector, callbacks)
+            else Connections(connector, callbacks, seconds)
         )
         self._channel_prefix = f"{settings.namespace}:inbox:"
         self.polling: Polling = Polling(

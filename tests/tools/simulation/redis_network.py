@@ -206,7 +206,9 @@ class Connector:
 class Connections:
     """The same for its users as :class:`fencedlock._backends.redis.connections.Connections`."""
 
-    def __init__(self, connector: Connector, callbacks: ConnectionCallbacks) -> None:
+    def __init__(
+        self, connector: Connector, callbacks: ConnectionCallbacks, _seconds: float
+    ) -> None:
         self._connector = connector
         self._place = (-1, -1)
         self._checked_place = connector.server.starts, connector.link.cuts
