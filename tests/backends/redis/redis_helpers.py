@@ -10,6 +10,7 @@ from typing import Any
 from redis.crc import key_slot
 
 import fencedlock
+from fencedlock._api.handle import handle_of
 from tests.support.servers import ClusterServer, RedisServer, SentinelServer, moving_slot
 
 KEY = "fencedlock:{x}"
@@ -41,7 +42,12 @@ def url_of(nodes: list[RedisServer], quarantine: float | None = 0) -> str:
 
 
 def has_all(lock: fencedlock.RLock | fencedlock.Lock, nodes: list[RedisServer]) -> bool:
-    """Return True if these servers have granted the lock to its holder."""
+    """Return True if these servers have granted the lock, and count for its holder."""
+    for hold in list(handle_of(lock).settings.entry.holds.values()):
+        for vote in hold.claim.backend_state.votes:
+            where = vote.claim.bound.node.connector.where
+            if not vote.counts and [node for node in nodes if f":{node.port}/" in where]:
+                return False
     (claim,) = re.findall(r"owner=\S+/(\w+) ", repr(lock))
     owners = []
     for node in nodes:

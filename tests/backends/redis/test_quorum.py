@@ -198,6 +198,8 @@ def test_a_holder_soon_acquires_a_server_that_was_busy(
         time.sleep(0.3)  # by then, this server has refused the holder's request
         competitor.release()
         eventually(partial(has_all, lock, nodes), timeout=10)
+        nodes[1].kill()
+        lock.renew()  # The new server counts.
 
 
 def test_a_keepalive_does_not_postpone_the_next_request(
@@ -231,6 +233,45 @@ def test_renew_does_not_restore_a_hold_after_force_release(
     with pytest.raises(fencedlock.LockLostError):
         lock.renew()
     with other.RLock("x"), pytest.raises(fencedlock.LockLostError):
+        lock.release()
+
+
+@pytest.mark.parametrize("renewal", ["renew", "heartbeat"])
+def test_a_newly_won_server_does_not_undo_a_forced_release(
+    renewal: str, nodes: list[RedisServer], connect: Connect
+) -> None:
+    """The holder has two servers, and the forced release reaches only one of them."""
+    first, second, _ = (connect(node.url) for node in nodes)
+    lock = connect(url_of(nodes), ttl=60 if renewal == "renew" else 3).RLock("x")
+    with first.Lock("x"):
+        lock.acquire()
+        assert second.force_release("x") == lock.token
+    if renewal == "renew":
+        with pytest.raises(fencedlock.LockLostError):
+            lock.renew()
+    assert lock.lost.wait(10)
+    with pytest.raises(fencedlock.LockLostError):
+        lock.release()
+
+
+def test_a_late_grant_does_not_undo_a_forced_release(
+    nodes: list[RedisServer], connect: Connect
+) -> None:
+    client, first, second = (connect(url) for url in (url_of(nodes), nodes[0].url, nodes[1].url))
+    lock = client.RLock("x", ttl=60)
+    with lock:  # Open the connections, so that the frozen server receives the request.
+        eventually(lambda: first.inspect("x").locked)
+    eventually(lambda: not first.inspect("x").locked)
+    nodes[0].freeze()
+    try:
+        lock.acquire()
+        assert second.force_release("x") == lock.token
+    finally:
+        nodes[0].thaw()
+    eventually(lambda: first.inspect("x").locked or lock.lost.is_set())
+    with pytest.raises(fencedlock.LockLostError):
+        lock.renew()
+    with pytest.raises(fencedlock.LockLostError):
         lock.release()
 
 

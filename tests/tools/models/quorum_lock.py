@@ -22,10 +22,10 @@ RULES = {
     "clock": "tokens follow the clock, and not only the last token of the server",
     "name": "a claim that is given up is withdrawn by its id, which is never used again",
     "shortest": "a hold lasts until its servers are no majority any more",
-    "once": "another server joins a hold only while the hold is valid",
+    "once": "another server joins a hold only if a majority still has the hold",
     "early": "if a lease was over at a server, no other one may name a possible holder",
 }
-FAULTS = ("restart", "split", "stop", "jump")
+FAULTS = ("restart", "split", "stop", "jump", "force")
 
 SERVERS = 3
 LEASE = 2
@@ -77,6 +77,8 @@ class Claim(NamedTuple):
     """asks, holds, over"""
     votes: tuple[Vote, ...] = (Vote(),) * SERVERS
     token: int = 0
+    must_end_at: int = 0
+    """Once another contender has got the lock by force, the tick by which this hold must end."""
 
 
 class World(NamedTuple):
@@ -90,6 +92,7 @@ class World(NamedTuple):
     now: int = 1
     restarts: int = 0
     jumps: int = 0
+    is_forced: bool = False
     highest: int = 0
     """The highest token of a hold."""
     damage: str = ""
@@ -104,7 +107,7 @@ class World(NamedTuple):
             )
             for place, server in enumerate(self.servers)
         )
-        whole = tuple((claim.state, claim.token) for claim in self.claims)
+        whole = tuple((claim.state, claim.token, claim.must_end_at) for claim in self.claims)
         return hash((tuple(columns), whole, self[3:]))
 
 
@@ -128,7 +131,7 @@ class Model:
         inside = {
             name: claim.token
             for name, claim in zip(self.names, world.claims, strict=True)
-            if claim.state == "holds" and self._ends_at(claim) > world.now
+            if claim.state == "holds" and self._ends_at(claim) > max(world.now, claim.must_end_at)
         }
         if len(inside) > 1:
             return f"{' and '.join(inside)} hold the lock at the same time"
@@ -200,6 +203,8 @@ class Model:
             yield from self._restart(world)
         if "jump" in self.faults and not world.jumps and not world.restarts:
             yield from self._jump(world)
+        if "force" in self.faults:
+            yield from self._force(world)
         if world.now < LAST_TICK:
             yield "time passes", world._replace(now=world.now + 1)
 
@@ -240,16 +245,40 @@ class Model:
                 )
                 yield f"the clock of server {place + 1} is set forward", after._replace(jumps=1)
 
+    def _force(self, world: World) -> Iterator[Step]:
+        """Let a forced release reach any server. It may never reach the other ones."""
+        for name, claim in zip(self.names, world.claims, strict=True):
+            for place, server in enumerate(world.servers):
+                if claim.state == "holds" and server.data.owner[:1] == name:
+                    after = _change(world, place, Data("", server.data.token))
+                    text = f"server {place + 1} ends the hold of {name} by force"
+                    yield text, after._replace(is_forced=True)
+
     # --- one contender and one server
+
+    def _may_win(self, world: World, number: int) -> bool:
+        """Return True if a server that grants the lock now would count for the contender.
+
+        A holder finds that out with a later renewal. A server that has the hold by then has it now.
+        """
+        name, claim = self.names[number], world.claims[number]
+        if claim.state == "asks" or self.without == "once":
+            return True
+        kept = [
+            vote.token and server.data.owner == f"{name}{vote.number}"
+            for vote, server in zip(claim.votes, world.servers, strict=True)
+            if server.data.until > world.now
+        ]
+        return kept.count(True) >= self.majority
 
     def _at_server(self, world: World, number: int, place: int) -> Iterator[Step]:
         name, claim, server = self.names[number], world.claims[number], world.servers[place]
         vote, now = claim.votes[place], world.now
         claim_id = f"{name}{vote.number}"
         at = f"server {place + 1}"
-        is_valid = self.without == "once" or claim.state == "asks" or self._ends_at(claim) > now
+        is_valid = claim.state == "asks" or self._ends_at(claim) > now
         has_it = server.data.owner == claim_id and server.data.until > now
-        if not vote.token and is_valid:
+        if not vote.token and is_valid and self._may_win(world, number):
             counts = self.without == "quarantine" or now >= server.counts_from
             if counts and (has_it or server.data.until <= now):
                 clock = 0 if self.without == "clock" else now * TOKENS_PER_TICK
@@ -298,6 +327,14 @@ class Model:
         token = max(valid)
         if self.without != "agree" and valid.count(token) < self.majority:
             return
+        if world.is_forced:  # A former holder may still rely on the renewals that it has made.
+            claims = [
+                each._replace(must_end_at=each.must_end_at or world.now + LEASE)
+                if each.state == "holds"
+                else each
+                for each in world.claims
+            ]
+            world = world._replace(claims=tuple(claims))
         after = _with(world, number, claim._replace(state="holds", token=token))
         if token <= world.highest:
             after = after._replace(damage=f"the token of {name} is not higher than the last one")

@@ -20,7 +20,7 @@ from fencedlock._backends.redis.quorum.calls import (
 from fencedlock._backends.redis.quorum.capabilities import CAPABILITIES
 from fencedlock._backends.redis.quorum.lock import SPLIT_SECONDS, QuorumLock
 from fencedlock._backends.redis.quorum.nodes import Node
-from fencedlock._backends.redis.quorum.votes import Standing, Vote
+from fencedlock._backends.redis.quorum.votes import Ballot, Standing, Vote
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities
@@ -188,6 +188,8 @@ class QuorumBackend(Backend):
         for hold in holds:
             hold.next_update()
         responses: Responses = {hold: [] for hold in holds}
+        with self._mutex:
+            won = {hold: _ballot(hold).won_claims(now_seconds()) for hold in holds}
 
         def renew(index: int, node: Node) -> None:
             self._renew_at(index, node, responses, timeout_seconds, exact)
@@ -197,16 +199,20 @@ class QuorumBackend(Backend):
 
         calls = [partial(renew, index, node) for index, node in enumerate(self._nodes)]
         results = ask_all(self._nodes, calls, timeout_seconds, is_enough, urgent=not exact)
-        return [self._renewed(hold, responses[hold], results) for hold in holds]
+        verdicts = {hold: self._renewed(hold, responses[hold], results) for hold in holds}
+        renewed = [hold for hold in holds if isinstance(verdicts[hold], Renewed)]
+        with self._mutex:
+            for hold in renewed:
+                _ballot(hold).confirm(won[hold])
+        self._begin_joining(renewed, timeout_seconds)
+        return [verdicts[hold] for hold in holds]
 
     def _renew_at(
         self, index: int, node: Node, responses: Responses, timeout_seconds: float, exact: bool
     ) -> None:
-        """Renew the holds on one server, and try to win the server for those that lack it."""
+        """Renew the holds on one server. Record its responses in ``responses`` if they count."""
         with self._mutex:
-            votes = {
-                hold: _bound(hold).ensure_ballot(hold.claim).votes[index] for hold in responses
-            }
+            votes = {hold: _ballot(hold).votes[index] for hold in responses}
             mine = {
                 hold: at_node
                 for hold, vote in votes.items()
@@ -220,53 +226,48 @@ class QuorumBackend(Backend):
             if isinstance(response, Exception):
                 raise response
             with self._mutex:
-                responses[hold].append(response)
+                if votes[hold].counts and votes[hold].claim is at_node.claim:
+                    responses[hold].append(response)
                 votes[hold].renewed(at_node, response, now, node.run_id)
         if mine:
             node.served()
-        for hold, vote in votes.items():
-            if hold in mine and not (vote.ended or vote.is_lost):
+        for hold in mine:
+            vote = votes[hold]
+            if not (vote.ended or vote.is_lost):
                 _bound(hold).agree(vote, hold.server_token, timeout_seconds)
-            if vote.claim.grant is None and not (vote.ended or vote.is_lost):
-                self._join(index, hold, vote, responses[hold], timeout_seconds)
+                if vote.claim.grant is None:  # The server has forgotten the hold.
+                    self._regain_soon(hold, vote)
 
-    def _join(
-        self,
-        index: int,
-        hold: Hold,
-        vote: Vote,
-        responses: list[RenewResponse],
-        timeout_seconds: float,
-    ) -> None:
-        """Try to win a server for a hold that lacks it, for example after an outage of the server.
+    def _begin_joining(self, renewed: Sequence[Hold], timeout_seconds: float) -> None:
+        """Try to win the servers that these holds lack, without waiting for the responses.
 
-        The grant counts only if the hold was still valid when the response arrived. Otherwise
-        another claim may have held the lock in between.
+        This follows a successful renewal, so that a lost hold does not occupy more servers.
         """
-        if now_seconds() >= hold.deadline:
-            vote.missed_lease()
-            return
-        if vote.is_missing:
-            self._regain_soon(hold, vote)
-            return
-        with self._mutex:
-            if vote.claim.issued is not None:
-                vote.begin_anew()  # Its queue entry would outlive the grant.
-        response = finish(_bound(hold).ask_at(index, vote, False, timeout_seconds))
-        if isinstance(response, tuple):
+        calls: list[Callable[[], None] | None] = []
+        for index in range(len(self._nodes)):
+            holds = [hold for hold in renewed if _ballot(hold).votes[index].may_join()]
+            calls.append(partial(self._join, index, holds, timeout_seconds) if holds else None)
+        if any(calls):
+            ask_all(self._nodes, calls, timeout_seconds, lambda _: True, 0.0, urgent=True)
+
+    def _join(self, index: int, holds: Sequence[Hold], timeout_seconds: float) -> None:
+        """Try to win a server, for example after its outage. The next renewal confirms a grant."""
+        for hold in holds:
+            vote = _ballot(hold).votes[index]
             with self._mutex:
-                if now_seconds() < hold.deadline:
-                    responses.append(Renewed(response[1]))
-                else:
-                    vote.begin_anew()
-                    vote.missed_lease()
-        else:
+                if not vote.may_join():
+                    continue
+                must_ask = vote.claim.grant is None and not vote.is_requesting
+                if must_ask and vote.claim.issued is not None:
+                    vote.begin_anew()  # Its queue entry would outlive the grant.
+            if must_ask:
+                finish(_bound(hold).ask_at(index, vote, False, timeout_seconds))
             self._regain_soon(hold, vote)
 
     def _regain_soon(self, hold: Hold, vote: Vote) -> None:
-        """Bring the next renewal of a hold forward, because it cannot win one of its servers yet.
+        """Bring the next renewal of a hold forward, because one of the servers does not count yet.
 
-        A waiter soon gives up a server that is no majority. Until the hold has won that server, it
+        A waiter soon gives up a server that is no majority. Until that server counts, the hold
         may not survive the failure of another server.
         """
         at = now_seconds() + vote.back_off(hold.lease_seconds)
@@ -277,21 +278,17 @@ class QuorumBackend(Backend):
     def _verdict(self, hold: Hold, responses: Sequence[RenewResponse]) -> RenewResponse | None:
         """Return the majority's response to a renewal, or None if there is no majority yet."""
         with self._mutex:
-            ballot = _bound(hold).ensure_ballot(hold.claim)
+            ballot = _ballot(hold)
             renewed = [response for response in responses if isinstance(response, Renewed)]
             if len(renewed) >= ballot.majority:
                 return Renewed(ballot.deadline_of(ballot.grants(now_seconds())))
-            lost = sum(vote.is_lost or vote.is_missing for vote in ballot.votes)
+            lost = sum(vote.is_lost or not vote.counts for vote in ballot.votes)
             return NotOurs() if lost > len(self._nodes) - ballot.majority else None
 
     def _renewed(
         self, hold: Hold, responses: Sequence[RenewResponse], results: Sequence[object]
     ) -> RenewResponse | Exception:
         verdict = self._verdict(hold, responses)
-        if isinstance(verdict, Renewed):
-            with self._mutex:
-                for vote in _bound(hold).ensure_ballot(hold.claim).votes:
-                    vote.renewed_by_majority()
         if verdict is not None:
             return verdict
         try:
@@ -394,3 +391,7 @@ class QuorumBackend(Backend):
 def _bound(target: Claim | Hold) -> QuorumLock:
     assert isinstance(target.bound, QuorumLock)
     return target.bound
+
+
+def _ballot(hold: Hold) -> Ballot:
+    return _bound(hold).ensure_ballot(hold.claim)

@@ -353,6 +353,7 @@ class QuorumLock:
         now = now_seconds()
         with self._mutex:
             grants = ballot.grants(now)
+            won = ballot.won_claims(now)
             doubtful_until = ballot.doubtful_until(round_at)
         if len(grants) < ballot.majority or doubtful_until:
             return None
@@ -376,12 +377,14 @@ class QuorumLock:
         deadline = ballot.deadline_of(grants)
         if not deadline:
             return None
-        ballot.agreed(token)
+        with self._mutex:
+            ballot.agreed(token)
+            ballot.confirm(won)
         return (
             token,
             deadline,
             True in [grant[2] for grant in grants],
-            True in [grant[3] for grant in grants] or len(grants) < len(ballot.votes),
+            True in [grant[3] for grant in grants] or len(won) < len(ballot.votes),
         )
 
     def agree(self, vote: Vote, token: int, timeout_seconds: float) -> bool:

@@ -50,8 +50,7 @@ class Vote:
 
     Only this class assigns to its fields. The claimant, the heartbeat, the server's threads and its
     notification reader call the methods under the mutex of the ``QuorumBackend``. The exceptions
-    are :meth:`end_request`, :meth:`missed_lease` and :meth:`back_off`, which each set one field and
-    need no mutex.
+    are :meth:`end_request` and :meth:`back_off`, which each set one field and need no mutex.
     """
 
     # The defaults are class attributes to save time: each acquisition creates a vote per server.
@@ -65,10 +64,11 @@ class Vote:
     """The ``run_id`` of the server when it granted or last renewed the lock."""
     is_lost: bool = False
     """True if the hold has ended on this server. The hold must not win the server again."""
-    is_missing: bool = False
-    """True if the server lacks the hold, and may have either forgotten it or ended it by force.
+    counts: bool = False
+    """True if the server's renewals count toward the majority of the hold.
 
-    The hold must not win the server again until a majority of the servers have renewed the hold.
+    A server that was won later than the lock proves nothing: after a forced release, another claim
+    may have held the lock on that server in between. See :meth:`Ballot.confirm`.
     """
     is_requesting: bool = False
     """True while an acquire request to the server is pending."""
@@ -103,6 +103,10 @@ class Vote:
         """Return True while another claim is known to hold the lock on this server."""
         return self.holder_id != "" and now < self.holder_known_until
 
+    def may_join(self) -> bool:
+        """Return True if the server does not count for the hold, but may come to count."""
+        return not (self.counts or self.is_lost or self.ended)
+
     def may_exist(self) -> bool:
         """Return True if the server may know of a claim that has to be withdrawn."""
         return bool(self.earlier) or self.claim.may_exist
@@ -110,7 +114,6 @@ class Vote:
     def begin_request(self, run_id: str) -> None:
         """Record that an acquire request is about to be sent to this run of the server."""
         self.is_requesting = True
-        self.is_missing = False
         self.run_id = run_id
         self.claim.sending(now_seconds())
 
@@ -159,7 +162,7 @@ class Vote:
 
         If the server does not have the hold, somebody ended it on purpose and the vote is lost. But
         if the server has restarted, or was unreachable for a whole lease, it may merely have
-        forgotten the hold. See :attr:`is_missing`.
+        forgotten the hold, and the holder may win it again.
         """
         grant = self.claim.grant
         if self.claim is not hold.claim or grant is None:
@@ -172,12 +175,11 @@ class Vote:
         elif hold.deadline > now and self.run_id == run_id:
             self.is_lost = True
         else:
-            self.is_missing = True
             self.begin_anew()
 
-    def renewed_by_majority(self) -> None:
-        """Record that a majority of the servers still have the hold, so nobody has ended it."""
-        self.is_missing = False
+    def confirm(self) -> None:
+        """Record that nobody else has held the lock between the hold's start and this grant."""
+        self.counts = True
 
     def begin_anew(self) -> None:
         """Give up the grant or the queue entry, and prepare a new claim for this server.
@@ -190,6 +192,7 @@ class Vote:
         self.claim = self._anew(self.claim, self.claim.bound)
         self.holder_id = ""  # That holder came before the claim that was given up.
         self.lifts_to = 0
+        self.counts = False
 
     def withdrawn(self, earlier: Claim) -> None:
         """Record that an earlier claim has been withdrawn, unless another thread was faster."""
@@ -219,17 +222,14 @@ class Vote:
             return
         self.lifts_to = 0
         if grant is None:
-            self.is_missing = True
             self.begin_anew()
         else:
             claim.granted(grant)
 
-    def missed_lease(self) -> None:
-        """Record that the lease of the hold ended before this server had granted the lock."""
-        self.is_lost = True
-
     def back_off(self, lease_seconds: float) -> float:
-        """Record that the server cannot be won yet. Return the holder's delay before a retry."""
+        """Record that the server does not count yet. Return the holder's delay before a renewal."""
+        if self.claim.grant is not None:
+            self.regain_seconds = 0.0  # Only the confirmation is missing.
         self.regain_seconds = min(2 * self.regain_seconds or REGAIN_SECONDS, lease_seconds / 3)
         return self.regain_seconds
 
@@ -256,8 +256,7 @@ class Ballot:
     """The votes of all servers for one claim. This is the claim's backend state.
 
     Only this class assigns to its fields. Its methods are called under the mutex of the
-    ``QuorumBackend``, except for :meth:`agreed`, which sets one field, and for the methods that
-    only read.
+    ``QuorumBackend``, except for the methods that only read.
     """
 
     votes: Sequence[Vote] = ()
@@ -302,6 +301,16 @@ class Ballot:
         """Record that a majority of the servers know the hold by this token."""
         self.token = token
 
+    def confirm(self, won: Sequence[Claim]) -> None:
+        """Let the servers count that still have one of these claims from :meth:`won_claims`.
+
+        The claims must have been won when the lock was acquired, or before a successful renewal was
+        sent. The majority that renewed the hold then kept out everybody else until their grants.
+        """
+        for vote in self.votes:
+            if vote.claim in won:
+                vote.confirm()
+
     def end(self) -> None:
         """Record that the claim is over, so that later responses are ignored."""
         for vote in self.votes:
@@ -310,6 +319,10 @@ class Ballot:
     def won(self, now: float) -> list[Vote]:
         """Return the votes of the servers that have granted the lock."""
         return [vote for vote in self.votes if vote.is_won(now)]
+
+    def won_claims(self, now: float) -> list[Claim]:
+        """Return the claims on the servers that have granted the lock."""
+        return [vote.claim for vote in self.won(now)]
 
     def grants(self, now: float) -> list[Grant]:
         """Return the grants of the votes that are won."""
