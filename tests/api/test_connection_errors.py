@@ -286,12 +286,18 @@ def test_a_forked_child_remembers_that_the_server_was_reached(
     assert os.waitpid(pid, 0)[1] == 0
 
 
-@pytest.mark.parametrize("reaction", [b"-ERR unknown command 'HELLO'\r\n", HOLD_AND_CUT])
-def test_acquire_works_through_a_proxy_that_rejects_hello(
-    reaction: str | bytes, server: RedisServer, proxy: NewProxy, connect: Connect, name: str
+@pytest.mark.parametrize("command", [b"HELLO", b"TIME"])
+@pytest.mark.parametrize("reaction", [b"-ERR unknown command\r\n", b"-NOPERM no\r\n", HOLD_AND_CUT])
+def test_acquire_works_through_a_proxy_that_rejects_a_probe(
+    command: bytes,
+    reaction: str | bytes,
+    server: RedisServer,
+    proxy: NewProxy,
+    connect: Connect,
+    name: str,
 ) -> None:
     link = proxy(server)
-    link.rule = lambda request: reaction if b"\nHELLO\r" in request else None
+    link.rule = lambda request: reaction if b"\n%b\r" % command in request else None
     lock = connect(link.url).RLock(name)
     assert lock.acquire(blocking=False)
     lock.release()

@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
 from fencedlock._backends.redis.connections import remaining_timeout
 from fencedlock._backends.redis.diagnose import ServerDiagnosis
+from fencedlock._backends.redis.first_connection import read_time_us
 from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._backends.redis.loop_calls import RedisLoopCalls, SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of, pack, scan_pattern
@@ -137,9 +138,9 @@ class RedisBackend(RedisServer, Backend):
         """
         before = time.time()
         try:
-            seconds, micros = self.connections.ask(pack("TIME"), timeout_seconds)
-            ahead = int(seconds) + int(micros) / 1e6 - (before + time.time()) / 2
-        except (BackendError, TypeError, ValueError):
+            reply = self.connections.ask(pack("TIME"), timeout_seconds)
+            ahead = read_time_us(reply, self.connector.where) / 1e6 - (before + time.time()) / 2
+        except BackendError:
             return []
         if abs(ahead) <= MAX_CLOCK_DIFFERENCE_SECONDS:
             return []

@@ -459,6 +459,7 @@ class Connections:
         # This may have been the last connection that could reveal a restart of the server.
         if wire.has_replied or (wire.sock is not None and weakref.ref(wire) in self._kept):
             self._has_lost_one = True
+            self._connector.connection_lost()
         self._close(wire)
 
     def _close(self, wire: Wire) -> None:

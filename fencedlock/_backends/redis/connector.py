@@ -26,6 +26,7 @@ from fencedlock._backends.redis.first_connection import (
     is_hang_up,
     is_silent_handshake,
     raise_unless_standalone,
+    read_time_us,
     replies_without_tls,
 )
 from fencedlock._backends.redis.redis_py import ClientConnection, with_socket_wrapper
@@ -93,8 +94,9 @@ An exception that one of them raises is an I/O error, or the result of a garbled
 class Connector:
     """Creates connections with the settings of an existing redis-py or valkey-py client.
 
-    Any thread that opens a connection may add to the cache ``_classes``. There is no mutex, because
-    a race only creates an equivalent class twice. The other fields never change.
+    Any thread that opens a connection may add to the cache ``_classes``, and any thread may write
+    ``_has_checked_time``. There is no mutex, because a race only creates an equivalent class twice,
+    or changes which connection is checked. The other fields never change.
 
     Args:
         client: The client of redis-py or valkey-py.
@@ -125,6 +127,7 @@ class Connector:
         self._package = package
         self.progress: Progress = Progress()
         self._classes: dict[type, type] = {}
+        self._has_checked_time = False
         self.socket_timeout_seconds: float | None = self._pool.connection_kwargs.get(
             "socket_timeout"
         )
@@ -165,6 +168,8 @@ class Connector:
     def open(self, wire: Wire, timeout_seconds: float) -> None:
         """Open a connection. Until that has succeeded once, also check what is at the address.
 
+        The reply to ``TIME`` is checked again after :meth:`connection_lost`.
+
         The caller translates an error with :meth:`connecting_error`.
         """
         deadline = Deadline(timeout_seconds)
@@ -175,7 +180,9 @@ class Connector:
         wire.open(timeout_seconds)
         if not self._contact.is_made:
             self._check_kind(wire, deadline)
-            self._contact.made()
+        if not self._has_checked_time:
+            self._check_time(wire, deadline)
+        self._contact.made()
 
     def probe_address(self) -> None:
         """Raise BackendMisconfiguredError if the client uses TLS, and the server does not."""
@@ -190,15 +197,34 @@ class Connector:
         A node would serve the locks of its own slots, and refuse the others some day. ``HELLO``
         needs no permission. A server that refuses it is given the benefit of the doubt.
         """
+        raise_unless_standalone(self._ask_if_known(wire, pack("HELLO", "2"), deadline), self.where)
+
+    def _check_time(self, wire: Wire, deadline: Deadline) -> None:
+        """Raise BackendMisconfiguredError if the reply to ``TIME`` reveals an unsafe proxy.
+
+        A refusal is harmless: tokens then depend only on the time that the scripts read.
+        """
+        reply = self._ask_if_known(wire, pack("TIME"), deadline)
+        if reply is not None:
+            read_time_us(reply, self.where)
+        self._has_checked_time = True
+
+    def connection_lost(self) -> None:
+        """Check the next connection again, because a proxy may have been put in between."""
+        self._has_checked_time = False
+
+    def _ask_if_known(self, wire: Wire, packed: bytes, deadline: Deadline) -> object:
+        """Return the reply to a command on a new connection, or None if the command is refused."""
         with suppress(self.exceptions.ResponseError):
             try:
                 wire.limit(socket_timeout_for(deadline))
-                raise_unless_standalone(wire.ask(pack("HELLO", "2")), self.where)
+                return wire.ask(packed)
             except self.exceptions.ConnectionError:  # A proxy may hang up on an unknown command.
                 wire.close()
                 wire.open(socket_timeout_for(deadline))
                 wire.limit(socket_timeout_for(deadline))
                 wire.ask(pack("PING"))
+        return None
 
     def _may_be_redis(self) -> bool:
         """Return True if a server that has hung up may be a Redis that has too many clients."""

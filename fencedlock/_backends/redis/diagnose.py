@@ -14,6 +14,7 @@ from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.sentinels import SentinelConnector, Sentinels
 from fencedlock._backends.redis.settings import ServerSettings
 from fencedlock._core.diagnosis import Diagnosis
+from fencedlock._core.failures import was_sent
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 PROBE_FRACTION = 1 / 4
@@ -213,6 +214,9 @@ def _script_errors(servers: Sequence[Server], timeout_seconds: float) -> list[st
         except BackendUnavailableError:
             continue  # risks() reports a server that is down.
         except BackendError as error:
+            if not was_sent(error):  # The connection has failed, so the script was not the cause.
+                errors.append(str(error))
+                continue
             errors.append(
                 f"locks can't be used, because {server.connector.where} refuses to run Lua "
                 f"scripts ({error}): allow the EVAL command, and on Valkey 9.1 or later load the "

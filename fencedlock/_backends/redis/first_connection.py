@@ -1,4 +1,4 @@
-"""Finds out what is wrong with the address of a client that has never reached a Redis server."""
+"""Finds out what is wrong with the address of a Redis server, or with what responds there."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from fencedlock._backends.redis.refusals import (
     causes_of,
     words_of,
 )
+from fencedlock._core.failures import record_attempt
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock.errors import BackendMisconfiguredError
 
@@ -67,6 +68,27 @@ def replies_without_tls(address: Endpoint) -> bool:
     except OSError as error:
         raise_if_handlers(error)
         return False
+
+
+def read_time_us(reply: object, where: str) -> int:
+    """Return the time in a reply to ``TIME``, in µs since 1970.
+
+    Raises:
+        BackendMisconfiguredError: The reply is malformed, so a proxy has made it up.
+    """
+    match reply:
+        case [bytes(seconds), bytes(micros)] if (
+            seconds.isdigit() and micros.isdigit() and int(micros) < 10**6
+        ):
+            return int(seconds) * 10**6 + int(micros)
+    error = BackendMisconfiguredError(
+        f"can't use the lock server at {where}: its response to TIME is malformed "
+        f"({reply!r:.80}), as that of Envoy's Redis filter is. That filter is unsafe for locks, "
+        "because it also applies one client's SELECT to other clients. Pass the connection "
+        "through as plain TCP (tcp_proxy in Envoy), or connect to Redis directly"
+    )
+    record_attempt(error, sent=False)
+    raise error
 
 
 def raise_unless_standalone(hello: object, where: str) -> None:

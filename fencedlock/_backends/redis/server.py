@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Self
 
 from fencedlock._backends.floors import SLACK_US, Floors
@@ -14,6 +15,7 @@ from fencedlock._backends.redis.connections import (
     Connections,
 )
 from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.first_connection import read_time_us
 from fencedlock._backends.redis.polling import Advice, Polling
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
 from fencedlock._backends.redis.subscriber import Subscriber
@@ -250,11 +252,9 @@ class RedisServer(ServerTime):
     def ask_time(self, timeout_seconds: float) -> None:
         """Update the estimate of the server's clock with ``TIME``. Errors are ignored."""
         asked_at = now_seconds()
-        try:
-            seconds, micros = self.connections.ask(pack("TIME"), timeout_seconds)
-            self.learn_time(int(seconds) * 10**6 + int(micros), asked_at)
-        except (BackendError, TypeError, ValueError):
-            pass  # The first reply of a script also contains the time.
+        with suppress(BackendError):  # The first reply of a script also contains the time.
+            reply = self.connections.ask(pack("TIME"), timeout_seconds)
+            self.learn_time(read_time_us(reply, self.connector.where), asked_at)
 
     def holder_text(self, holder: str, lease_seconds: float) -> str:
         """Return the holder in its stored form, which begins with the requested lease."""
