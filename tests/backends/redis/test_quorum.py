@@ -30,7 +30,7 @@ from fencedlock._core.responses import Busy, Gone, NotOurs, Renewed, Waiting
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import this_thread
 from tests.backends.redis.redis_helpers import has_all, url_of
-from tests.support.fixture_types import Connect, NewContender, NewRedis
+from tests.support.fixture_types import Connect, NewContender, NewProxy, NewRedis
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually, is_free, queue_up
 
@@ -751,6 +751,20 @@ def test_a_timeout_during_quarantine_raises_backend_unavailable_error(
         waiting = contender(kind, client)
         with pytest.raises(BackendUnavailableError, match=r"'x': .*has restarted"):
             waiting.ask("acquire", "x", timeout=0.5)
+
+
+def test_a_server_without_a_run_id_is_quarantined(
+    nodes: list[RedisServer], connect: Connect, proxy: NewProxy
+) -> None:
+    """Kvrocks reports its uptime, but no ``run_id``."""
+    links = [proxy(node) for node in nodes]
+    for link in links:
+        link.rule = lambda request: (
+            b"$19\r\nuptime_in_seconds:1\r\n" if b"\nINFO\r" in request else None
+        )
+    client = connect([redis.Redis(port=link.port) for link in links], quarantine=600)
+    with pytest.raises(BackendUnavailableError, match="has restarted"):
+        client.Lock("x").acquire(blocking=False)
 
 
 def test_a_stale_response_does_not_revoke_a_newer_grant(

@@ -177,7 +177,7 @@ class Node(RedisBackend):
             with self._mutex:
                 if newest < self._checked:
                     continue  # another thread has a later response
-                if run_id == self.run_id:
+                if run_id and run_id == self.run_id:  # Kvrocks reports no run_id.
                     counts_from = min(counts_from, self.counts_from)
                 self.run_id = run_id
                 self.counts_from = counts_from
