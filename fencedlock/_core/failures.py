@@ -73,10 +73,15 @@ def add_as_note(failure: FencedLockError, error: BaseException | None) -> bool:
 
     Returns False if the caller has to raise the failure instead. Python discards the GeneratorExit
     that closes a generator, so a loss in a note on that exception would reach nobody.
+
+    Python does not show the notes of SystemExit either, so a loss turns a successful exit into a
+    failure. Raising the loss instead could keep a program running that was told to stop.
     """
     if error is None or (isinstance(error, GeneratorExit) and isinstance(failure, LockLostError)):
         return False
     error.add_note(f"the release also failed: {failure}")
+    if isinstance(error, SystemExit) and not error.code and isinstance(failure, LockLostError):
+        error.code = str(failure)  # Python prints a text, and exits with status 1.
     return True
 
 

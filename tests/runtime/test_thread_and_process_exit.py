@@ -127,3 +127,35 @@ signal.raise_signal(signal.SIGTERM)
 
 def test_exit_on_sigterm_keeps_an_existing_handler() -> None:
     assert subprocess.run([sys.executable, "-c", WITH_OWN_HANDLER]).returncode == 7
+
+
+EXIT_AFTER_LOSS = """
+import logging, sys, fencedlock
+logging.disable()
+client = fencedlock.connect("memory://")
+with client.RLock("x", raise_on_release_error={raises}):
+    if {is_lost}:
+        client.force_release("x")
+    sys.exit({code})
+"""
+
+
+@pytest.mark.parametrize(
+    ("is_lost", "raises", "code", "status"),
+    [
+        (True, True, 0, 1),
+        (True, True, None, 1),
+        (True, True, 3, 3),
+        (True, False, 0, 0),
+        (False, True, 0, 0),
+    ],
+)
+def test_an_exit_in_a_block_whose_lock_was_lost_does_not_report_success(
+    is_lost: bool, raises: bool, code: int | None, status: int
+) -> None:
+    script = EXIT_AFTER_LOSS.format(is_lost=is_lost, raises=raises, code=code)
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == status
+    assert ("lock 'x' was lost while held" in done.stderr) == (status == 1)
