@@ -55,7 +55,8 @@ def render_and_freeze(number, customer):
 
 
 def work(database, customer, render):
-    fencedlock.configure(os.environ.get("FENCEDLOCK_URL", "embedded://"))
+    os.environ.setdefault("FENCEDLOCK_URL", "embedded://")
+    fencedlock.configure()
     with connect(database) as db:
         while True:
             try:

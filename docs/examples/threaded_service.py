@@ -38,7 +38,8 @@ def sell_ticket(database, lock):
 def make_lock(library):
     if library == "threading":
         return threading.RLock()
-    fencedlock.configure(os.environ.get("FENCEDLOCK_URL", "embedded://"))
+    os.environ.setdefault("FENCEDLOCK_URL", "embedded://")
+    fencedlock.configure()
     return fencedlock.RLock("concerts/42")
 
 

@@ -56,6 +56,7 @@ from fencedlock.errors import ConfigurationError
 logger: logging.Logger = logging.getLogger("fencedlock")
 
 URL_VARIABLE = "FENCEDLOCK_URL"
+NAMESPACE_VARIABLE = "FENCEDLOCK_NAMESPACE"
 
 MIN_TIMEOUT_SECONDS = 0.001
 MAX_SECONDS = 10 * 365 * 86400
@@ -155,15 +156,16 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             - the result of ``etcd3.client()``
             - a list of Redis clients, which form a quorum
 
-            Defaults to the URL in the environment variable ``FENCEDLOCK_URL``. If you pass a
-            target, fencedlock ignores ``FENCEDLOCK_URL`` and the variables for all other settings,
-            such as ``FENCEDLOCK_TTL``.
+            Defaults to the URL in the environment variable ``FENCEDLOCK_URL``. The variables for
+            the other settings, such as ``FENCEDLOCK_TTL``, apply only to that URL, whether or not
+            you pass it yourself. ``FENCEDLOCK_NAMESPACE`` applies to every target.
         **settings: The keyword arguments below.
 
     Keyword Args:
         ttl: The default length of a :term:`lease` in seconds or as a ``timedelta``, at least 0.1.
             If a holder's process dies, others wait at most this long. Defaults to 30.
-        namespace: The prefix of every key on the server. Defaults to ``"fencedlock"``.
+        namespace: The prefix of every key on the server. Defaults to the environment variable
+            ``FENCEDLOCK_NAMESPACE``, or else to ``"fencedlock"``.
         outage_timeout: How long a call waits for a server that refuses connections or is silent, in
             seconds or as a ``timedelta``. Defaults to 30. It applies even if the call has a longer
             timeout, but does not limit the wait for a busy lock. See :ref:`server-outage`. If the
@@ -221,8 +223,8 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         A new client.
 
     Raises:
-        ConfigurationError: The target or a setting is invalid, or there is neither a target nor
-            ``FENCEDLOCK_URL``. The message never contains a password.
+        ConfigurationError: The target, a setting or an environment variable is invalid, or there is
+            neither a target nor ``FENCEDLOCK_URL``. The message never contains a password.
         TypeError: A keyword argument is unknown.
 
     Example:
@@ -233,8 +235,23 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         >>> client.close()
     """
     refuse_unknown("connect", settings, Settings.__annotations__, {})
-    if target is not None:
-        return _connect(unwrapped(target), settings)
+    return _connecting(target, settings)()
+
+
+def _connecting(target: Any, settings: Settings) -> Callable[[], Client]:
+    """Return a function that does the work of :func:`connect`, and that can be called again.
+
+    The environment is read now, because a later change must not move the locks.
+    """
+    target = _url_from_environment() if target is None else unwrapped(target)
+    if isinstance(target, str) and target and target == os.environ.get(URL_VARIABLE):
+        return partial(_connect_to_environment, _our_variables(), settings)
+    # The other variables describe one server, and may be invalid for this one.
+    variables = {NAMESPACE_VARIABLE: default_namespace()}
+    return partial(_connect, target, settings, environment=variables)
+
+
+def _url_from_environment() -> str:
     url = os.environ.get(URL_VARIABLE)
     if not url and is_worker():
         raise ConfigurationError(
@@ -248,8 +265,20 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             f"the environment variable {URL_VARIABLE}. To try fencedlock without installing a "
             f"server, use the URL {local!r}"
         )
+    return url
+
+
+def default_namespace() -> str:
+    """Return the namespace for code that has not chosen one, or raise ConfigurationError."""
     try:
-        return _connect(url, settings, environment=os.environ)
+        return checked_namespace(os.environ.get(NAMESPACE_VARIABLE) or _SETTINGS["namespace"][0])
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{NAMESPACE_VARIABLE} is invalid: {error}") from None
+
+
+def _connect_to_environment(variables: Mapping[str, str], settings: Settings) -> Client:
+    try:
+        return _connect(variables[URL_VARIABLE], settings, environment=variables)
     except ConfigurationError as error:
         raise ConfigurationError(
             f"{URL_VARIABLE} or another FENCEDLOCK_* environment variable is invalid: {error}"
@@ -265,7 +294,7 @@ def _connect(
 ) -> Client:
     """Implement :func:`connect`.
 
-    ``environment`` is passed if the URL was read from it, in which case it may supply settings too.
+    ``environment`` has the variables that apply to this target.
     ``origin`` is passed if the client is being unpickled.
     """
     callbacks = Callbacks(*(given.get(name) for name in Callbacks._fields)).checked()
@@ -418,7 +447,8 @@ def configure(
         True
     """
     refuse_unknown("configure", settings, [*Settings.__annotations__, "exit_on_sigterm"], {})
-    client = connect(target, **settings)
+    reconnect = _connecting(target, settings)
+    client = reconnect()
     try:
         check_required_features(client)
     except ConfigurationError:
@@ -430,18 +460,9 @@ def configure(
     if call.is_by_import and _defer_to_parent(client, call.site):
         return client
     _warn_about_running_workers(client)
-    reconnect = _repeating(target, settings)
     with _mutex:
         _sites[call.site] = reconnect
         return _become_default(client, reconnect)
-
-
-def _repeating(target: Any, settings: Settings) -> Callable[[], Client]:
-    """Return a function that repeats a call of :func:`connect`."""
-    if target is not None:
-        return partial(_connect, unwrapped(target), settings)
-    environment = dict(os.environ)  # a later change must not move the locks to another server
-    return partial(_connect, environment[URL_VARIABLE], settings, environment=environment)
 
 
 def _warn_about_running_workers(new: Client) -> None:

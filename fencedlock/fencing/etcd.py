@@ -9,7 +9,7 @@ from typing import Any
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
-from fencedlock._api.connecting import default_client, default_client_for
+from fencedlock._api.connecting import default_client, default_client_for, default_namespace
 from fencedlock._backends.etcd import messages
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._backends.etcd.connections import RANGE, TXN, ReadyConnections, is_ready_client
@@ -58,16 +58,16 @@ class EtcdFence:
             ``etcd3.client()``. Defaults to the client that the token's lock uses if it was created
             without ``client=``.
         namespace: The namespace of the locks. It is used only with an ``etcd3.client()``. Defaults
-            to ``"fencedlock"``.
+            to the environment variable ``FENCEDLOCK_NAMESPACE``, or else to ``"fencedlock"``.
         timeout: The timeout of each request in seconds or as a ``timedelta``, at most 3600.
             Defaults to 5.
 
     Raises:
-        ConfigurationError: ``client`` or ``timeout`` is not valid.
+        ConfigurationError: ``client``, ``timeout`` or ``FENCEDLOCK_NAMESPACE`` is not valid.
     """
 
     def __init__(
-        self, client: Any = None, *, namespace: str = "fencedlock", timeout: float | timedelta = 5.0
+        self, client: Any = None, *, namespace: str | None = None, timeout: float | timedelta = 5.0
     ) -> None:
         timeout = in_seconds(timeout)
         if (
@@ -82,7 +82,7 @@ class EtcdFence:
         if is_ready_client(client):
             backend = EtcdBackend(
                 ReadyConnections(client, os.getpid()),
-                BackendSettings(namespace, self._timeout),
+                BackendSettings(namespace or default_namespace(), self._timeout),
                 client_id="",
             )
             self._backend: _FindBackend = lambda _name: backend

@@ -479,11 +479,34 @@ class TestEnvironment:
         ):
             fencedlock.RLock("x").acquire()
 
-    def test_connect_with_a_url_ignores_the_environment(
+    def test_the_variables_apply_only_to_the_url_in_the_environment(
         self, monkeypatch: pytest.MonkeyPatch, connect: Connect
     ) -> None:
+        monkeypatch.setenv("FENCEDLOCK_URL", "redis://localhost:1/0")
         monkeypatch.setenv("FENCEDLOCK_TTL", "12")
-        assert connect("redis://localhost:1/0")._state.ttl == 30
+        assert connect("redis://localhost:1/0")._state.ttl == 12
+        assert connect("redis://localhost:2/0")._state.ttl == 30
+
+    def test_the_namespace_variable_applies_to_every_target(
+        self, server: RedisServer, name: str, monkeypatch: pytest.MonkeyPatch, connect: Connect
+    ) -> None:
+        monkeypatch.setenv("FENCEDLOCK_URL", server.url)
+        monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "shop")
+        with connect(server.url, namespace="shop").RLock(name), redis.from_url(server.url) as ready:
+            for target in (server.url, f"{server.url}?ttl=9", ready):
+                assert connect(target).inspect(name).locked
+            assert not connect(server.url, namespace="other").inspect(name).locked
+            assert not connect(f"{server.url}?namespace=other").inspect(name).locked
+            fencedlock.configure(f"{server.url}?ttl=9").close()
+            monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "later")
+            assert fencedlock.RLock(name).locked()  # The reopened client keeps its namespace.
+
+    def test_an_invalid_namespace_variable_is_named_for_any_target(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "{soon}")
+        with pytest.raises(fencedlock.ConfigurationError, match="FENCEDLOCK_NAMESPACE is invalid"):
+            fencedlock.connect("memory://")
 
 
 # --- TLS

@@ -142,9 +142,15 @@ def test_invalid_arguments_are_rejected(
         fence.transaction(FencingToken(name, 1), put={"a": 5})  # type: ignore[dict-item]
 
 
+@pytest.mark.parametrize("namespace", ["", "shop"])
 def test_compare_fences_an_etcd3_transaction(
-    etcd_server: EtcdServer, connect: Connect, name: str
+    namespace: str,
+    etcd_server: EtcdServer,
+    connect: Connect,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setenv("FENCEDLOCK_NAMESPACE", namespace)
     etcd = ready_client(etcd_server)
     fence, key = EtcdFence(etcd), f"{name}/a"
 
@@ -156,6 +162,7 @@ def test_compare_fences_an_etcd3_transaction(
             raise fence.stale(token)
 
     with connect(etcd).FairLock(name) as token:
+        assert connect(etcd_server.url, namespace=namespace or "fencedlock").inspect(name).locked
         write(token, "1")
         fence.transaction(token, put={f"{name}/b": "1"})
     with pytest.raises(fencedlock.StaleTokenError):
