@@ -103,10 +103,13 @@ class Client(BaseClient):
         outage_timeout: float,
         callbacks: Callbacks,
         recipe: Recipe | None,
+        place: str = "",
         takes_over: bool = False,
     ) -> None:
         self._recipe: Recipe | None = recipe
         """The means to make this client elsewhere; None if it was made from a ready object."""
+        self._place = place
+        """Where the ready object leads, if the client was made from one."""
         self._namespace = namespace
         self._state = lifecycle.open_client(
             make_backend,
@@ -149,7 +152,7 @@ class Client(BaseClient):
         return without_password(self._recipe.url) if self._recipe else "a ready client object"
 
     def _realm(self) -> str:
-        server = parsed(self._recipe.url).canonical if self._recipe else self.source
+        server = parsed(self._recipe.url).canonical if self._recipe else self._place
         return f"{server} {self._namespace}"
 
     def __repr__(self) -> str:

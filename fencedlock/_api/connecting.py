@@ -17,16 +17,19 @@ from typing import Any, TypedDict, Unpack, cast
 
 from fencedlock._api.base_client import find_default_client_by, realm_of, state_of
 from fencedlock._api.client import Client, Recipe, recipe_of
-from fencedlock._api.django_tests import close_with_test_databases
+from fencedlock._api.django_tests import close_with_test_databases, inherit_databases
 from fencedlock._api.parent_settings import (
     IMPLICIT_SITE,
+    Call,
     ParentSettings,
     cannot_inherit,
     current_call,
+    other_locks,
 )
 from fencedlock._api.required_features import check_required_features
 from fencedlock._api.route import route_of
-from fencedlock._backends.registry import backend_factory, capabilities_by_scheme
+from fencedlock._backends.postgresql import django
+from fencedlock._backends.registry import backend_factory, capabilities_by_scheme, place_of
 from fencedlock._backends.url_objects import unwrapped
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
@@ -41,7 +44,12 @@ from fencedlock._core.checks import (
 from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.process import SHUTDOWN_SIGNALS, unlock_in_child
+from fencedlock._platform.process import (
+    SHUTDOWN_SIGNALS,
+    in_child,
+    reset_if_forked,
+    unlock_in_child,
+)
 from fencedlock._platform.workers import (
     is_isolated_interpreter,
     is_starting_by_forkserver,
@@ -81,7 +89,11 @@ _reconnect: Callable[[], Client] | None = None
 _sites: dict[str, Callable[[], Client]] = {}
 """The value that ``_reconnect`` got from the last call of :func:`configure` at each site."""
 _parent_settings: ParentSettings | None = None
-"""The default client of the parent, if this is a worker that was not forked from its parent."""
+"""The default client of the parent, if this is a worker. See also ``_has_forked_default``."""
+_has_forked_default = False
+"""True in a forked child until its first :func:`configure`, which sets ``_parent_settings``."""
+_has_asked = False
+"""True if this worker has called :func:`configure` after it had started, and not by an import."""
 _followers: list[Callable[[Client], None]] = []
 """The functions to call with a client before it becomes the default client."""
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
@@ -337,6 +349,7 @@ def _connect(
         outage_timeout=settings["outage_timeout"],
         callbacks=callbacks,
         recipe=recipe,
+        place=place_of(target) if address is None else "",
         takes_over=sys.platform == "linux" and not (settings["lock_delay"] or _is_memory(target)),
     )
     if address is not None and address.scheme == "django":
@@ -420,7 +433,9 @@ def configure(
 
     Worker processes that you start afterwards inherit these settings, with every start method of
     ``multiprocessing``. If a worker's imports repeat one of your earlier calls, that call does not
-    change the worker's default client. See :doc:`/howto/process-pools`.
+    change the worker's default client. If they select another server, database or namespace in any
+    other way, the worker's locks raise :class:`ConfigurationError`. To give a worker other locks,
+    call this function in its initializer or in a task. See :doc:`/howto/process-pools`.
 
     Args:
         target: The server's URL, or an existing Redis or etcd client. See :func:`connect`. Defaults
@@ -457,12 +472,27 @@ def configure(
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
     call = current_call()
-    if call.is_by_import and _defer_to_parent(client, call.site):
+    if not _may_become_default(client, call):
         return client
     _warn_about_running_workers(client)
     with _mutex:
         _sites[call.site] = reconnect
         return _become_default(client, reconnect)
+
+
+def _may_become_default(client: Client, call: Call) -> bool:
+    """Apply the rule that a worker gets other locks than its parent only if it asks for them."""
+    global _parent_settings, _has_forked_default, _has_asked
+    reset_if_forked()
+    with _mutex:
+        if _has_forked_default:
+            _parent_settings = _default_settings()
+            _has_forked_default = False
+        if call.is_by_import:
+            return not _has_asked and not _defer_to_parent(client, call.site)
+        _has_asked = _parent_settings is not None
+        django.allow_other_databases()
+        return True
 
 
 def _warn_about_running_workers(new: Client) -> None:
@@ -517,7 +547,8 @@ def default_client() -> Client:
         ConfigurationError: :func:`configure` was never called, and ``FENCEDLOCK_URL`` is not set.
             The library never falls back to a local server, because each host would then silently
             get its own separate locks.
-        ConfigurationError: This is a worker that can't inherit the settings of its parent.
+        ConfigurationError: This is a worker that can't inherit the settings of its parent, or whose
+            imports or environment select other locks than its parent's.
     """
     client = _default
     if client is not None and not client.closed:
@@ -537,6 +568,8 @@ def _connect_unconfigured() -> Client:
     recipe = _parent_settings.recipe()
     # As in a forked child, the parent's client is this client when it arrives in a pickle.
     client = unpickle_client(recipe.url, recipe.settings, recipe.origin)
+    if realm_of(client) != _parent_settings.realm:
+        raise other_locks("its environment", realm_of(client), _parent_settings.realm)
     _connected_here.add(client)
     return client
 
@@ -547,23 +580,29 @@ class _Inheritance:
     def __reduce__(self) -> tuple[Any, ...]:
         variables = _our_variables() if is_starting_by_forkserver() else None
         settings = _default_settings()
-        if settings is None and not variables:
+        databases = django.databases_for_workers()
+        if settings is None and not variables and databases is None:
             return object, ()  # The worker need not import fencedlock.
-        return _inherit, (settings, variables)
+        return _inherit, (settings, variables, databases)
 
 
-def _inherit(settings: ParentSettings | None, variables: dict[str, str] | None) -> _Inheritance:
+def _inherit(
+    settings: ParentSettings | None,
+    variables: dict[str, str] | None,
+    databases: django.Databases | None,
+) -> _Inheritance:
     """Give a new worker the settings that it would have had after a fork.
 
     Args:
         settings: The parent's default client.
         variables: The parent's environment variables, if the worker's may be out of date. A fork
             server keeps the environment that the parent had when it started its first worker.
+        databases: What ``django://`` stands for in the parent.
 
     Returns:
         The object to send to this worker's own workers.
     """
-    global _default, _reconnect, _parent_settings
+    global _parent_settings, _has_forked_default, _has_asked
     if variables is not None:
         for name in _our_variables().keys() - variables.keys():
             del os.environ[name]
@@ -571,20 +610,41 @@ def _inherit(settings: ParentSettings | None, variables: dict[str, str] | None) 
     with _mutex:
         site = _default_site()  # The import of the main module may have created a default client.
         _parent_settings = settings
+        _has_forked_default = False  # A fork server is not the parent.
+        _has_asked = False
         if _default is not None and _defer_to_parent(_default, site):
-            _reconnect = None
-            _default = None
+            _forget_default()
+    inherit_databases(databases)
     return _Inheritance()
+
+
+def _note_fork() -> None:
+    global _has_forked_default, _has_asked
+    _has_forked_default = _default is not None
+    _has_asked = False
+
+
+def _forget_default() -> None:
+    global _default, _reconnect
+    _reconnect = None
+    _default = None
 
 
 def _defer_to_parent(client: Client, site: str) -> bool:
     """Return True if the parent's settings overrule a client that a worker's import has created."""
     global _parent_settings
     with _mutex:
-        instead = None if _parent_settings is None else _parent_settings.instead_of(client, site)
-        if instead is not None:
-            _parent_settings = instead
-        return instead is not None
+        if _parent_settings is None:
+            return False
+        if site in _parent_settings.superseded:
+            return True
+        if realm_of(client) == _parent_settings.realm:
+            return False
+        # Neither client is safe to use. The namespace may be random, or the file may have been
+        # edited to get away from the parent's server.
+        _parent_settings = _parent_settings.contradicted_by(client, site)
+        _forget_default()
+        return True
 
 
 def _our_variables() -> dict[str, str]:
@@ -628,6 +688,7 @@ def _default_capabilities() -> Capabilities | None:
 
 find_default_client_by(default_client, lambda: _default, _default_capabilities)
 send_to_workers(_Inheritance())
+in_child("clients", _note_fork)
 
 
 def default_client_for(lock: str) -> Client:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, cast
 
 from fencedlock._api.base_client import state_of
 from fencedlock._api.client import Client
+from fencedlock._backends.postgresql import django
 
 if TYPE_CHECKING:
     from fencedlock._backends.postgresql.backend import PostgreSQLBackend
@@ -32,6 +33,14 @@ def close_with_test_databases(client: Client) -> None:
     _clients.add(client)
 
 
+def inherit_databases(parent: django.Databases | None) -> None:
+    """Keep a new worker out of other databases, even if its main module has already used a lock."""
+    own = django.own_databases()
+    django.require_databases(parent)
+    if parent not in (None, own):
+        _close_connected_clients()
+
+
 @functools.cache
 def _wrap_methods() -> None:
     from django.db.backends.base.creation import BaseDatabaseCreation
@@ -43,9 +52,13 @@ def _wrap_methods() -> None:
 def _closing_first(method: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(method)
     def wrapper(*args: object, **kwargs: object) -> object:
-        for client in list(_clients):
-            if cast("PostgreSQLBackend", state_of(client).backend).has_chosen_database:
-                client.close()
+        _close_connected_clients()
         return method(*args, **kwargs)
 
     return wrapper
+
+
+def _close_connected_clients() -> None:
+    for client in list(_clients):
+        if cast("PostgreSQLBackend", state_of(client).backend).has_chosen_database:
+            client.close()

@@ -6,6 +6,7 @@ decision 40.
 
 A worker imports the application's modules again, and thereby repeats some of its parent's calls of
 ``configure()``. Such a call is recognized by its *site*: the top-level statement that led to it.
+Any other import must select the parent's locks, or the worker gets an error.
 """
 
 from __future__ import annotations
@@ -26,6 +27,9 @@ from fencedlock.errors import ConfigurationError
 IMPLICIT_SITE = "FENCEDLOCK_URL"
 """Stands for the site of a default client that was created without ``configure()``."""
 
+_DJANGO_SETUP = ("django", "setup")
+"""Runs ``AppConfig.ready()``. Even as a pool's initializer, it only loads the application."""
+
 
 def cannot_inherit(reason: str) -> ConfigurationError:
     """Return the error for a worker that needs its own call of ``configure()``."""
@@ -35,23 +39,36 @@ def cannot_inherit(reason: str) -> ConfigurationError:
     )
 
 
+def other_locks(cause: str, realm: str, parent_realm: str) -> ConfigurationError:
+    """Return the error for a worker that would not share its locks with its parent."""
+    return ConfigurationError(
+        f"this worker would not share locks with its parent, because {cause} selects another "
+        f"server or namespace ({realm!r} instead of {parent_realm!r}): call fencedlock.configure() "
+        "in the worker with the settings that it should use, for example in the pool's initializer"
+    )
+
+
 class Call(NamedTuple):
     """A call of ``configure()``."""
 
     site: str
     """The file and the line of the top-level statement, or "" in a thread that has none."""
     is_by_import: bool
+    """True if the call is a side effect of loading the application."""
 
 
 def current_call() -> Call:
     """Describe the call of ``configure()`` that this thread is making."""
     frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "<module>":
+    sets_up_django = False
+    # A worker starts in _bootstrap(). After a fork, the older frames are those of its parent.
+    while frame is not None and frame.f_code.co_name not in ("<module>", "_bootstrap"):
+        sets_up_django |= (frame.f_globals.get("__name__"), frame.f_code.co_name) == _DJANGO_SETUP
         frame = frame.f_back
-    if frame is None:
-        return Call("", is_by_import=False)
+    if frame is None or frame.f_code.co_name != "<module>":
+        return Call("django.setup()" if sets_up_django else "", is_by_import=sets_up_django)
     site = f"{os.path.normpath(frame.f_code.co_filename)}:{frame.f_lineno}"
-    return Call(site, is_by_import=frame.f_globals.get("__name__") != "__main__")
+    return Call(site, is_by_import=sets_up_django or frame.f_globals.get("__name__") != "__main__")
 
 
 @dataclass(frozen=True)
@@ -65,6 +82,8 @@ class ParentSettings:
     pickled_recipe: bytes = field(default=b"", repr=False)
     obstacle: str = ""
     """The reason why the worker can't use the recipe, if there is one."""
+    conflict: str = ""
+    """The error message, if one of the worker's imports has selected other locks."""
 
     @classmethod
     def of(cls, client: Client, site: str, all_sites: Iterable[str]) -> Self:
@@ -82,26 +101,18 @@ class ParentSettings:
             raise_if_handlers(error)
             return replace(settings, obstacle=f"they can't be pickled ({error})")
 
-    def instead_of(self, client: Client, site: str) -> Self | None:
-        """Return the settings to use instead of a client that a worker's import has created.
-
-        Returns None if the worker may keep that client as its default.
-        """
-        if site in self.superseded:
-            return self
-        if site == self.site and realm_of(client) != self.realm:
-            # Neither client is safe to use. The namespace may be random, or the file may have been
-            # edited to get away from the parent's server.
-            obstacle = f"{site} now selects another server or namespace than it did in the parent"
-            return replace(self, obstacle=obstacle)
-        return None
+    def contradicted_by(self, client: Client, site: str) -> Self:
+        """Return the settings of a worker whose import has selected other locks."""
+        return replace(self, conflict=str(other_locks(site, realm_of(client), self.realm)))
 
     def recipe(self) -> Recipe:
         """Return the recipe of the parent's client. This imports the modules of its callbacks.
 
         Raises:
-            ConfigurationError: The settings could not be passed on.
+            ConfigurationError: The settings could not be passed on, or an import contradicts them.
         """
+        if self.conflict:
+            raise ConfigurationError(self.conflict)
         if self.obstacle:
             raise cannot_inherit(self.obstacle)
         try:

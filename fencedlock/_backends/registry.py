@@ -51,6 +51,17 @@ def capabilities_by_scheme(url: str) -> Capabilities | None:
     return CAPABILITIES
 
 
+def place_of(client: object) -> str:
+    """Return the servers and the database of a valid client object, without its credentials."""
+    from fencedlock._backends.etcd import connect as etcd
+
+    if etcd.accepts(client):
+        return etcd.place_of(client)
+    from fencedlock._backends.redis import connect as redis
+
+    return redis.place_of(client)
+
+
 def _from_client(client: object, settings: BackendSettings) -> BackendFactory:
     from fencedlock._backends.etcd import connect as etcd
 

@@ -6,6 +6,7 @@ rejects a list of hosts that contains an IPv6 address.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
@@ -133,9 +134,22 @@ class Address:
     def canonical(self) -> str:
         """Like :attr:`shown`, but the same for all aliases, and different for different places."""
         options = {name: _quoted(value) for name, value in self.options.items()}
-        if self.scheme == "postgresql" and not self.options.get("dbname", self.path[1:]):
-            options["dbname"] = _quoted(self.options.get("user", self.user))  # the default of libpq
+        if self.scheme == "postgresql":
+            for name, value in self._defaults_of_libpq().items():
+                options[name] = options.get(name) or _quoted(value)
         return replace(self, alias="", path=_quoted(self.path), options=options).shown
+
+    def _defaults_of_libpq(self) -> dict[str, str]:
+        """Return what libpq uses for the parts of the place that the address leaves out."""
+        variable = os.environ.get
+        user = self.options.get("user", self.user) or variable("PGUSER", "")
+        return {
+            "host": "" if self.hosts[0].name else variable("PGHOST", ""),
+            "hostaddr": variable("PGHOSTADDR", ""),
+            "port": "" if self.hosts[0].port else variable("PGPORT", ""),
+            "dbname": "" if self.path[1:] else variable("PGDATABASE", user),
+            "service": variable("PGSERVICE", ""),
+        }
 
     @property
     def _server(self) -> str:

@@ -45,6 +45,14 @@ def is_isolated_interpreter() -> bool:
     return allows_daemon_threads is not None and not allows_daemon_threads()
 
 
+def runs_django_tests() -> bool:
+    """Return True in a worker of ``manage.py test --parallel``, which has its own databases.
+
+    Django has no public name for this. If this one goes away, locks raise errors in such workers.
+    """
+    return bool(getattr(sys.modules.get("django.test.runner"), "_worker_id", 0))
+
+
 @functools.cache
 def _was_forked_before_import() -> bool:
     """Return True in a worker such as gunicorn's, which imports the application. Needs Linux."""

@@ -168,7 +168,7 @@ def test_an_import_with_a_random_namespace_needs_a_later_configure(
     (script.folder / "application.py").write_text(source)
     main = "import application; contend(application.work); use_shop(); contend(application.work)"
     error, after_configure = script.run(method, main, at_import=at_import).splitlines()
-    assert "application.py:3 now selects another server or namespace" in error
+    assert "application.py:3 selects another server or namespace" in error
     assert after_configure == "busy"
 
 
@@ -180,11 +180,105 @@ def test_a_worker_does_not_import_fencedlock_if_nothing_is_configured(script: Sc
     assert script.run_source("spawn", source) == "False"
 
 
+IMPORTING = """
+def imported(then=attempt):
+    attempt()
+    import application
+    return then()
+
+def nested():
+    return in_worker(attempt)
+
+def use_own():
+    fencedlock.configure(URL, namespace="own")
+"""
+
+
 @every_method
-def test_a_module_that_only_the_worker_imports_can_configure(method: str, script: Script) -> None:
+def test_an_import_in_a_worker_cannot_select_other_locks(method: str, script: Script) -> None:
     (script.folder / "application.py").write_text(APPLICATION)
-    main = "use_shop(); contend(initializer=__import__, initargs=['application'])"
-    assert script.run(method, main) == "acquired"
+    main = """
+        use_shop()
+        contend(imported)
+        contend(imported, nested)
+        contend(imported, initializer=use_shop)
+        contend(imported, initializer=use_own)
+        fencedlock.configure(URL, ttl=7)
+        contend(imported)
+    """
+    error, nested, *others = script.run(method, main, at_import=IMPORTING).splitlines()
+    assert "application.py:3 selects another server or namespace" in error
+    assert " fencedlock' instead of " in error
+    assert nested == error
+    assert others == ["busy", "acquired", "busy"]
+
+
+@pytest.mark.skipif("forkserver" not in METHODS, reason="needs a fork server")
+def test_a_preloaded_module_cannot_select_other_locks(script: Script) -> None:
+    (script.folder / "application.py").write_text(APPLICATION)
+    main = "context.set_forkserver_preload(['application']); use_shop(); contend()"
+    assert "application.py:3 selects another server" in script.run("forkserver", main)
+
+
+@pytest.mark.skipif("fork" not in METHODS, reason="needs fork")
+def test_an_initializer_may_configure_a_worker_that_an_import_has_forked(script: Script) -> None:
+    source = "from tasks import *\nfencedlock.configure(URL)\ncontend(initializer=use_shop)"
+    (script.folder / "application.py").write_text(source)
+    assert script.run("fork", "import application") == "acquired"
+
+
+def test_client_objects_are_compared_by_their_database(script: Script) -> None:
+    at_import = """
+        import redis
+        ready = redis.Redis.from_url(URL)
+        ready.connection_pool.connection_kwargs["db"] = int(os.environ.get("TEST_DB", "0"))
+        fencedlock.configure(ready)
+    """
+    main = "os.environ['TEST_DB'] = '1'; contend()"
+    assert "/1 fencedlock' instead of " in script.run("spawn", main, at_import=at_import)
+
+
+@pytest.mark.skipif("forkserver" not in METHODS, reason="needs a fork server")
+def test_the_old_variables_of_a_fork_server_cannot_select_another_database(script: Script) -> None:
+    pytest.importorskip("psycopg", exc_type=ImportError)
+    script.variables["PGDATABASE"] = "old"
+    main = """
+        in_worker(int)
+        os.environ["PGDATABASE"] = "new"
+        fencedlock.configure("postgresql://app:S3cret@127.0.0.1:1")
+        print(in_worker(attempt))
+    """
+    error = script.run("forkserver", main)
+    assert "dbname=old fencedlock' instead of " in error
+    assert "S3cret" not in error
+
+
+SETTING_UP = """
+import django
+from django.apps import AppConfig
+from django.conf import settings
+
+class Shop(AppConfig):
+    name, path = "tasks", "."
+
+    def ready(self):
+        fencedlock.configure(URL)
+
+settings.configure(INSTALLED_APPS=[f"{__name__}.Shop"])
+"""
+
+
+def test_setting_up_django_in_a_worker_cannot_select_other_locks(script: Script) -> None:
+    pytest.importorskip("django")
+    main = """
+        django.setup()
+        contend(initializer=django.setup)
+        use_shop()
+        contend(initializer=django.setup)
+    """
+    same, other = script.run("spawn", main, at_import=SETTING_UP).splitlines()
+    assert same == "busy"
+    assert "django.setup() selects another server or namespace" in other
 
 
 @every_method

@@ -163,6 +163,74 @@ def test_a_simpletestcase_cannot_lock_in_the_real_database(project: Project) -> 
     assert project.lock_keys() == []
 
 
+WORKERS = """
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor
+
+def attempt(lock=LOCK):
+    try:
+        return "acquired" if lock.acquire(blocking=False) else "busy"
+    except fencedlock.ConfigurationError as error:
+        return str(error)
+
+def in_worker(*arguments, method="spawn", **options):
+    with ProcessPoolExecutor(1, multiprocessing.get_context(method), **options) as pool:
+        return pool.submit(*arguments).result()
+
+def use_database(name):
+    connection.settings_dict["NAME"] = name
+
+class Workers(TestCase):
+    def test_workers(self):
+        name = connection.settings_dict["NAME"]
+        last = multiprocessing.get_all_start_methods()[-1]
+        with LOCK:
+            for outcome in (
+                in_worker(attempt, method=last),
+                in_worker(in_worker, attempt),
+                in_worker(attempt, fencedlock.connect("django://").RLock("orders")),
+                in_worker(attempt, initializer=fencedlock.configure, initargs=["django://"]),
+            ):
+                self.assertIn(f"instead of 'NAME={name} ", outcome)
+            self.assertEqual(in_worker(attempt, initializer=use_database, initargs=[name]), "busy")
+"""
+
+WORKER_WITHOUT_DATABASE = """
+class Simple(SimpleTestCase):
+    def test_worker(self):
+        self.assertIn("has no test database", in_worker(attempt))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["Workers", "Simple"])
+def test_a_worker_of_a_test_cannot_lock_in_the_real_database(case: str, project: Project) -> None:
+    code = WORKERS + WORKER_WITHOUT_DATABASE
+    assert "Ran 1 test" in project.run(code, "test", f"shop.models.{case}")
+    assert project.lock_keys() == []
+
+
+WORKERS_IN_PRODUCTION = """
+def ask_for(name):
+    use_database(name)
+    fencedlock.configure("django://")
+
+def main():
+    with LOCK:
+        print("same:", in_worker(attempt))
+        print("asked:", in_worker(attempt, initializer=ask_for, initargs=["postgres"]))
+    use_database("postgres")
+    print("changed:", in_worker(attempt))
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_uses_another_database_only_if_it_asks(project: Project) -> None:
+    command = ["shell", "-c", "import shop.models; shop.models.main()"]
+    output = project.run(WORKERS + WORKERS_IN_PRODUCTION, *command)
+    assert "same: busy\nasked: acquired\nchanged: this worker would not share locks" in output
+
+
 IN_PRODUCTION = """
 import pickle
 connection.cursor().execute("CREATE TABLE orders ()")

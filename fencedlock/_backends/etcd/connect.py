@@ -9,7 +9,12 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from fencedlock._backends.contact import Contact
-from fencedlock._backends.etcd.connections import Connections, ReadyConnections, is_ready_client
+from fencedlock._backends.etcd.connections import (
+    Connections,
+    ReadyConnections,
+    endpoint_of,
+    is_ready_client,
+)
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
@@ -44,6 +49,11 @@ def from_client(client: object, settings: BackendSettings) -> BackendFactory:
     """Like :func:`from_url`, for a client of the package etcd3."""
     settings.refuse_quarantine()
     return _factory(partial(ReadyConnections, client, os.getpid(), Contact()), settings)
+
+
+def place_of(client: object) -> str:
+    """Return the address of a client of the package etcd3."""
+    return endpoint_of(client)
 
 
 def _factory(connect: Callable[[], Connections], settings: BackendSettings) -> BackendFactory:

@@ -858,8 +858,8 @@ def is_ready_client(target: object) -> bool:
     return is_from(target, "etcd3") and hasattr(target, "channel")
 
 
-def _endpoint_of(client: object) -> str:
-    """Return the address of an etcd3 client, for error messages.
+def endpoint_of(client: object) -> str:
+    """Return the address of an etcd3 client.
 
     This is the adapter for etcd3's private ``_url``.
     """
@@ -875,7 +875,7 @@ class ReadyConnections(Connections):
     """
 
     def __init__(self, client: Any, pid: int, contact: Contact | None = None) -> None:
-        super().__init__(Settings((_endpoint_of(client),)), contact)
+        super().__init__(Settings((endpoint_of(client),)), contact)
         self._client = client
         self._pid = pid
         self._known_channel: _Channel = None

@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-import sys
-
 from fencedlock._core.wording import for_several_processes
-from fencedlock._platform.workers import is_worker
+from fencedlock._platform.workers import is_worker, runs_django_tests
 from fencedlock.errors import ConfigurationError
 
 
 def refuse_in_worker(name: str) -> None:
     """Raise ConfigurationError if the lock with this name is being used in a worker."""
-    if is_worker() and not _runs_django_tests():
+    if is_worker() and not runs_django_tests():
         raise ConfigurationError(
             f"lock {name!r} is used in a worker, but memory:// locks work only within one process "
             f"or interpreter: use {for_several_processes()}. If each worker should have its own "
             "locks, use memory://?per_worker=true"
         )
-
-
-def _runs_django_tests() -> bool:
-    """Return True in a worker of ``manage.py test --parallel``, which has its own databases too.
-
-    Django has no public name for this. If this one goes away, such workers need ``per_worker``.
-    """
-    return bool(getattr(sys.modules.get("django.test.runner"), "_worker_id", 0))

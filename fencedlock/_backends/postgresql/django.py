@@ -3,10 +3,61 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
+from fencedlock._platform.workers import runs_django_tests
 from fencedlock.errors import ConfigurationError
+
+
+class Databases(NamedTuple):
+    """What ``django://`` stands for in one process. A test run changes that only in its memory."""
+
+    places: dict[str, str]
+    """The server and the name of the database, by alias."""
+    are_for_tests: bool
+
+
+_parent: Databases | None = None
+"""The databases of the parent, in a worker that was not forked. Changed in single assignments."""
+
+
+def own_databases() -> Databases | None:
+    """Return the databases of this process, or None if it has not loaded Django's settings."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return None
+    places = {alias: _place(database) for alias, database in settings.DATABASES.items()}
+    return Databases(places, _are_tests_running())
+
+
+def databases_for_workers() -> Databases | None:
+    """Return the databases that the workers of this process must use."""
+    return _required_databases() or own_databases()
+
+
+def require_databases(parent: Databases | None) -> None:
+    """Make this worker refuse any other database than its parent's."""
+    global _parent
+    _parent = parent
+
+
+def allow_other_databases() -> None:
+    """Undo :func:`require_databases`, unless the worker belongs to a test."""
+    if _parent is not None and not _parent.are_for_tests:
+        require_databases(None)
+
+
+def _required_databases() -> Databases | None:
+    return None if runs_django_tests() else _parent  # Django gives each test process its own.
+
+
+def _place(database: Mapping[str, Any]) -> str:
+    """Describe where an entry of ``DATABASES`` leads, without its credentials."""
+    options = database.get("OPTIONS") or {}
+    parts = {name: database.get(name) for name in ("NAME", "HOST", "PORT")}
+    parts |= {name: options.get(name) for name in ("service", "dbname", "host", "hostaddr", "port")}
+    return " ".join([f"{name}={value}" for name, value in parts.items() if value])
 
 
 def require_django() -> None:
@@ -24,9 +75,10 @@ def connection_parameters(alias: str, keywords: Collection[str]) -> dict[str, st
 
     Raises:
         ConfigurationError: There is no such PostgreSQL database, or tests are running and it is not
-            a test database.
+            a test database, or this is a worker whose parent uses another database.
     """
     connection = _connection(alias)
+    _refuse_other_database_in_worker(alias, connection.settings_dict)
     _refuse_real_database_in_tests(alias, connection.settings_dict)
     parameters = {
         name: str(value)
@@ -66,11 +118,29 @@ def _connection(alias: str) -> Any:
     return connection
 
 
-def _refuse_real_database_in_tests(alias: str, database: dict[str, Any]) -> None:
-    """Django creates no test database if no test asks for one, as with only ``SimpleTestCase``."""
+def _refuse_other_database_in_worker(alias: str, database: dict[str, Any]) -> None:
+    parent = _required_databases()
+    place = _place(database)
+    if parent is not None and parent.places.get(alias, place) != place:
+        raise ConfigurationError(
+            f"this worker would not share locks with its parent, because its database {alias!r} is "
+            f"{place!r} instead of {parent.places[alias]!r}: in the pool's initializer, set "
+            f"django.db.connections[{alias!r}].settings_dict to the values of the parent, or use "
+            "the start method 'fork'"
+        )
+
+
+def _are_tests_running() -> bool:
+    """Return True in a test run of Django, and in the workers that it has started."""
     # Django has no public way to tell that tests run. If this name goes away, nothing is refused.
     test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    if not hasattr(test_state, "saved_data"):
+    parent = _required_databases()
+    return hasattr(test_state, "saved_data") or (parent is not None and parent.are_for_tests)
+
+
+def _refuse_real_database_in_tests(alias: str, database: dict[str, Any]) -> None:
+    """Django creates no test database if no test asks for one, as with only ``SimpleTestCase``."""
+    if not _are_tests_running():
         return
     # Parallel runs append a number to the name.
     if not (database["NAME"] or "").startswith(database["TEST"]["NAME"] or "test_"):
