@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import nullcontext
@@ -43,6 +44,8 @@ from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.owners import current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
+
+logger: logging.Logger = logging.getLogger("fencedlock")
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -134,6 +137,7 @@ def exclusive(
             - ``"wait"`` raises :class:`AcquireTimeoutError`. To raise it without waiting, pass
               ``timeout=0``.
             - ``"skip"`` returns None without running the function. A generator yields nothing.
+              Each skip is logged at the level ``INFO``, with the holder of the lock.
             - ``"retry"`` retries the current Celery task, using the task's retry settings. Outside
               a Celery task, it raises :class:`AcquireTimeoutError`.
 
@@ -142,7 +146,8 @@ def exclusive(
         at_least: Keep the lock unavailable for at least this long (seconds or a ``timedelta``) from
             the start of the function, even if the function returns or raises sooner. Use it so that
             a scheduled job runs only once on hosts whose clocks differ slightly. It has no effect
-            if the caller already holds the lock. Defaults to 0.
+            if the caller already holds the lock. A retry of a failed job must come later than this,
+            or it finds the lock busy. Defaults to 0.
         client: The client of the lock server. Defaults to the default client at the time of each
             call.
         ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's
@@ -421,6 +426,8 @@ def _skips(busy: str, error: AcquireTimeoutError) -> bool:
     task = getattr(sys.modules.get("celery"), "current_task", None) if busy == "retry" else None
     if task:
         raise task.retry(exc=error)
+    if busy == "skip":
+        logger.info("skipped a call: %s", str(error))  # A record must not keep the traceback.
     return busy == "skip"
 
 

@@ -54,7 +54,8 @@ class LongWaits:
         if logged_at is not None:
             seconds = SLOW_SECONDS + now_seconds() - logged_at
             text = "%s %s lock %r after %.0f s"
-            logger.warning(text, who(claim.owner.holder), outcome, claim.bound.name, seconds)
+            waiter = who(claim.owner.holder)
+            logger.log(_level_of(claim), text, waiter, outcome, claim.bound.name, seconds)
 
     def _forget_expired(self, now: float) -> None:
         while self._quiet_until:
@@ -74,7 +75,13 @@ def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
             held += f"; {blocked_by(info)}"
         held += f"; {counted(len(info.waiters), 'waiter')}"
     text = "%s is still waiting for lock %r after %.0f s: %s"
-    logger.warning(text, who(claim.owner.holder), claim.bound.name, SLOW_SECONDS, held)
+    waiter = who(claim.owner.holder)
+    logger.log(_level_of(claim), text, waiter, claim.bound.name, SLOW_SECONDS, held)
+
+
+def _level_of(claim: Claim) -> int:
+    """Return the level for a long wait. It is the normal state of a standby in an election."""
+    return logging.INFO if claim.owner.is_candidate else logging.WARNING
 
 
 class Outage:

@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +24,7 @@ from fencedlock._platform.process import IS_FREE_THREADED
 from fencedlock._runtime import acquiring, thread_driver
 from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import Connect, NewContender, NewServer, ServerOf
+from tests.support.logs import messages_except_pauses
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
@@ -95,6 +96,83 @@ def test_a_long_wait_names_the_holder(
     assert repr(name) in record.getMessage()
     assert f"held by {who(str(holder))} with token" in record.getMessage()
     assert f"acquired lock {name!r} after" in caplog.text
+
+
+@pytest.mark.parametrize("in_task", [False, True])
+def test_a_healthy_standby_logs_no_warning(
+    in_task: bool,
+    client: fencedlock.Client,
+    connect: Connect,
+    server: LockServer,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(acquiring, "SLOW_SECONDS", 0.05)
+    caplog.set_level(logging.INFO, "fencedlock")
+    other = connect(server.url)
+
+    async def stand_by_in_task() -> None:
+        async with await fencedlock.asyncio.Election(name, client=other).campaign():
+            pass
+
+    def stand_by() -> None:
+        if in_task:
+            asyncio.run(stand_by_in_task())
+        else:
+            fencedlock.Election(name, client=other).campaign().release()
+
+    standby = threading.Thread(target=stand_by)
+    with fencedlock.Election(name, client=client).campaign():
+        standby.start()
+        eventually(lambda: "still waiting" in caplog.text)
+    standby.join()
+    assert f"acquired lock {name!r} after" in caplog.text
+    assert messages_except_pauses(caplog, logging.WARNING) == []
+
+
+@pytest.mark.parametrize("decorator", ["exclusive", "limited"])
+def test_each_skipped_call_is_logged_with_the_holder(
+    decorator: str, client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "fencedlock")
+    limit = [1] if decorator == "limited" else []
+    skipping = getattr(fencedlock, decorator)(name, *limit, busy="skip", client=client)
+
+    def generator() -> Iterator[int]:
+        yield 1
+
+    async def async_generator() -> AsyncIterator[int]:
+        yield 1
+
+    async def coroutine() -> int:
+        return 1
+
+    async def call_in_task() -> None:
+        assert await skipping(coroutine)() is None
+        assert [item async for item in skipping(async_generator)()] == []
+
+    with client.Semaphore(name, 1).permit() if limit else client.Lock(name):
+        holder = who(str(client.inspect(name).holder))
+        assert skipping(lambda: 1)() is None
+        assert list(skipping(generator)()) == []
+        asyncio.run(call_in_task())
+    skips = [record for record in caplog.records if "skipped" in record.getMessage()]
+    assert [record.levelname for record in skips] == ["INFO"] * 4
+    assert all(f"{name!r} is busy: held by {holder}" in each.getMessage() for each in skips)
+
+
+def test_a_retry_that_at_least_skips_is_logged(
+    client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "fencedlock")
+    job = fencedlock.exclusive(name, busy="skip", at_least=600, client=client)(lambda: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        job()
+    assert job() is None
+    (message,) = [message for message in caplog.messages if "skipped" in message]
+    assert f"{name!r} is busy: held by {who(str(client.inspect(name).holder))}" in message
+    assert str(os.getpid()) in message
 
 
 def test_only_one_of_many_waiters_logs_the_holder(
