@@ -35,7 +35,7 @@ from fencedlock._backends.registry import _SCHEMES
 from fencedlock._backends.urls import Host, parsed, without_password
 from fencedlock._cli import main
 from tests.support.fixture_types import Connect, NewRedis
-from tests.support.servers import free_port
+from tests.support.servers import RedisServer, free_port
 
 SECRET = "S3cret"
 
@@ -507,6 +507,18 @@ class TestEnvironment:
         monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "{soon}")
         with pytest.raises(fencedlock.ConfigurationError, match="FENCEDLOCK_NAMESPACE is invalid"):
             fencedlock.connect("memory://")
+
+
+def test_client_objects_have_the_same_realm_only_for_the_same_place(connect: Connect) -> None:
+    def realms(*ports: int, db: int = 0) -> list[str]:
+        servers = [redis.Redis(port=port, db=db, password="S3cret") for port in ports]
+        sentinel: Any = redis.sentinel.Sentinel([("localhost", port) for port in ports])
+        targets = [servers, sentinel.master_for("locks", db=db, password="S3cret")]
+        return [realm_of(connect(target)) for target in targets]
+
+    assert realms(1, 2, 3) == realms(3, 1, 2)
+    assert len({*realms(1, 2, 3), *realms(1, 2, 4), *realms(1, 2, 3, db=1)}) == 6
+    assert "S3cret" not in str(realms(1, 2, 3))
 
 
 # --- TLS

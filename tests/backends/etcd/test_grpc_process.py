@@ -16,7 +16,7 @@ import grpc
 import pytest
 
 from fencedlock._backends.etcd import grpc_process
-from fencedlock._backends.etcd.connections import STATUS, _endpoint_of
+from fencedlock._backends.etcd.connections import STATUS, endpoint_of
 from fencedlock._platform.interrupts import Mutex, is_owned
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import NewEtcd
@@ -105,8 +105,8 @@ class TestFallbacks:
         integration.init_gevent.assert_called_once_with()
 
     def test_an_etcd3_client_needs_no_private_url(self) -> None:
-        assert _endpoint_of(SimpleNamespace(_url="h:2379")) == "h:2379"
-        assert _endpoint_of(object()) == "etcd3's endpoint"
+        assert endpoint_of(SimpleNamespace(_url="h:2379")) == "h:2379"
+        assert endpoint_of(object()) == "etcd3's endpoint"
 
 
 def run_in_new_process(program: str, *arguments: str) -> None:
