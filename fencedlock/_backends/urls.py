@@ -143,11 +143,12 @@ class Address:
         """Return what libpq uses for the parts of the place that the address leaves out."""
         variable = os.environ.get
         user = self.options.get("user", self.user) or variable("PGUSER", "")
+        has_database = self.options.get("dbname", self.path[1:])
         return {
             "host": "" if self.hosts[0].name else variable("PGHOST", ""),
             "hostaddr": variable("PGHOSTADDR", ""),
             "port": "" if self.hosts[0].port else variable("PGPORT", ""),
-            "dbname": "" if self.path[1:] else variable("PGDATABASE", user),
+            "dbname": "" if has_database else variable("PGDATABASE", user),
             "service": variable("PGSERVICE", ""),
         }
 
