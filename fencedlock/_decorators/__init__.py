@@ -41,7 +41,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.loss import raise_if_lost
-from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.owners import current_owner, raise_if_no_task
 from fencedlock._token import FencingToken
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
 
@@ -343,7 +343,10 @@ def _decorator(
         shape = _shape_of(function)
 
         def new_lock(*args: Any, **kwargs: Any) -> Any:
-            return make(name_of(*args, **kwargs), shape)
+            lock_name = name_of(*args, **kwargs)
+            if shape.is_async:  # a nested call acquires nothing, so nothing else would check this
+                raise_if_no_task(lock_name)
+            return make(lock_name, shape)
 
         if shape.is_generator:
             wrap_stream = wrap_async_generator if shape.is_async else wrap_generator

@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache, partial
 from types import ModuleType
@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from fencedlock._core.claims import Claim, Hold, Owner
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.process import in_child
+from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -268,12 +269,13 @@ def _find_asyncio_loop() -> AbstractEventLoop | None:
 
     No loop can run before the program has imported asyncio. After that, this function replaces
     itself with asyncio's own. Threads that race to do so assign equivalent functions, and
-    ``_current_task`` is assigned first, so it is set whenever a loop is found.
+    the other globals are assigned first, so they are set whenever a loop is found.
     """
-    global _current_task, _get_running_loop
+    global _current_task, _get_running_loop, _python_tasks
     if not hasattr(sys.modules.get("asyncio"), "run"):  # asyncio may be only partly imported.
         return None
     _current_task = sys.modules["asyncio.tasks"].current_task
+    _python_tasks = getattr(sys.modules["asyncio.tasks"], "_current_tasks", {})
     _get_running_loop = _running_loop_getter(sys.modules["asyncio.events"])
     return _get_running_loop()
 
@@ -298,6 +300,12 @@ def _running_loop_getter(events: ModuleType) -> Callable[[], AbstractEventLoop |
 
 _get_running_loop: Callable[[], AbstractEventLoop | None] = _find_asyncio_loop
 _current_task: Callable[[Any], Any]
+_python_tasks: Mapping[object, Any]
+"""asyncio's private record of the running task of each loop, or an empty dict if it has none.
+
+From Python 3.14 on, only tasks that are implemented in Python appear here, and
+``asyncio.current_task()`` overlooks them. nest-asyncio makes every new task such a task.
+"""
 _owners_of_tasks: weakref.WeakKeyDictionary[Any, Caller] = weakref.WeakKeyDictionary()
 """The owners of tasks whose class does not allow new attributes.
 
@@ -310,6 +318,28 @@ def running_loop() -> object:
     return _get_running_loop()
 
 
+def running_task() -> Any:
+    """Return the task that is running in the calling thread, or None."""
+    loop = _get_running_loop()
+    return None if loop is None else _python_tasks.get(loop) or _current_task(loop)
+
+
+def raise_if_no_task(name: str) -> None:
+    """Raise ConfigurationError unless asyncio knows the task that is acquiring this lock.
+
+    Without a task, all coroutines of the thread would count as one caller, and would re-enter each
+    other's locks. With the wrong task, a timeout or a lost lease would cancel the wrong code.
+    """
+    loop = _get_running_loop()
+    task = None if loop is None else _current_task(loop)
+    if task is None or _python_tasks.get(loop, task) is not task:
+        raise ConfigurationError(
+            f"can't acquire lock {name!r}, because asyncio.current_task() does not return the "
+            "calling task: await the call in an asyncio task. If you use nest-asyncio on Python "
+            "3.14 or newer, replace it with nest-asyncio2"
+        )
+
+
 def current_owner() -> Caller:
     """Return the caller's owner: that of the current task if there is one, or else of the thread.
 
@@ -318,7 +348,7 @@ def current_owner() -> Caller:
     """
     loop = _get_running_loop()
     if loop is not None:
-        task = _current_task(loop)
+        task = _python_tasks.get(loop) or _current_task(loop)  # running_task(), without the call
         if task is not None:
             return _owner_of(task)
     return this_thread.owner
@@ -345,7 +375,7 @@ def acting_for(owner: Caller) -> Iterator[None]:
 
     This is for a helper task that awaits an acquisition which another task has requested.
     """
-    task = _current_task(_get_running_loop())
+    task = running_task()
     before = _owner_of(task)
     _set_owner(task, owner)
     try:

@@ -25,6 +25,7 @@ from fencedlock._runtime.holding import (
     release_lost,
 )
 from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
+from fencedlock._runtime.owners import raise_if_no_task
 from fencedlock._runtime.withdrawing import (
     WITHDRAW_SECONDS,
     give_up,
@@ -47,6 +48,7 @@ def acquire(
     For the arguments, see :class:`Acquisition`.
     """
     settings.state.raise_if_closed()
+    raise_if_no_task(settings.entry.name)
     return TaskAcquisition(settings, owner, timeout_seconds, detached).run()
 
 

@@ -24,6 +24,7 @@ from fencedlock._api.election import BaseElection
 from fencedlock._api.handle import handle_of
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.owners import raise_if_no_task
 from fencedlock._runtime.task_driver import Release
 from fencedlock.asyncio._handles import for_tasks, in_thread
 from fencedlock.asyncio._locks import ObjectOwnedLock
@@ -212,7 +213,9 @@ class Election(BaseElection[Term]):
             AcquireCancelledError: The client was closed.
             WouldDeadlockError: The caller is already the leader of this election.
             BackendMisconfiguredError: The server stores the election in a newer format.
+            ConfigurationError: The caller is :ref:`not an asyncio task <no-current-task>`.
         """
+        raise_if_no_task(self.name)
         refusals = Retries(self.name)
         with self._candidacy.running() as run:
             while (term := await self._next_term_unless_stopped(run)) is not None:

@@ -18,6 +18,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import Event
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loop_session import Session, call_soon, session_of
+from fencedlock._runtime.owners import raise_if_no_task, running_task
 from fencedlock._runtime.task_driver import (
     Release,
     release,
@@ -86,12 +87,13 @@ def end_hold(handle: Handle, hold: Hold, keep: float | timedelta) -> Release:
 
 
 def raise_if_task_would_end(handle: Handle, method: Callable[..., object]) -> None:
-    """Raise ConfigurationError if the owning task would end as soon as it has the lock.
+    """Raise ConfigurationError if there is no task, or if it would end as soon as it has the lock.
 
-    That happens in ``create_task(lock.acquire())``, where ``method`` is the task's only coroutine.
+    The latter happens in ``create_task(lock.acquire())``, where ``method`` is the task's only
+    coroutine.
     """
-    task = asyncio.current_task()
-    code = getattr(task and task.get_coro(), "cr_code", None)
+    raise_if_no_task(handle.name)
+    code = getattr(running_task().get_coro(), "cr_code", None)
     if handle.owner().kind == "task" and code in (method.__code__, asyncio.wait_for.__code__):
         raise ConfigurationError(
             f"lock {handle.name!r} would belong to a task that ends right after acquiring it. "

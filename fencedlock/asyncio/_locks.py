@@ -232,6 +232,7 @@ class CallerOwnedLock(TaskLock):
             WouldDeadlockError: The thread that runs the event loop holds the lock.
             ConfigurationError: No server is configured, the client is closed, or the name is in use
                 by a semaphore or a read-write lock.
+            ConfigurationError: The caller is :ref:`not an asyncio task <no-current-task>`.
             ValueError: ``timeout`` is negative (other than -1), or is combined with
                 ``blocking=False``.
         """
@@ -324,6 +325,7 @@ class ObjectOwnedLock(TaskLock):
             WouldDeadlockError: The thread that runs the event loop holds the lock.
             ConfigurationError: No server is configured, the client is closed, or the name is in use
                 by a semaphore or a read-write lock.
+            ConfigurationError: The caller is :ref:`not an asyncio task <no-current-task>`.
             ValueError: ``timeout`` is negative (other than -1), or is combined with
                 ``blocking=False``.
         """
@@ -406,6 +408,7 @@ class DetachableLock(TaskLock):
                 ``outage_timeout``. You can retry with the same secret until the lease expires.
             BackendError: The server returned an error.
             ConfigurationError: The client is closed, or uses a quorum.
+            ConfigurationError: The caller is :ref:`not an asyncio task <no-current-task>`.
             AcquireCancelledError: The client was closed during the call.
             TypeError: ``secret`` is not a string.
         """

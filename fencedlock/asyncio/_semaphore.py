@@ -177,6 +177,7 @@ class Semaphore(BaseSemaphore[Permit]):
             AcquireCancelledError: The client was closed during the wait.
             ConfigurationError: The name is in use by a lock or a read-write lock, or the client is
                 closed.
+            ConfigurationError: The caller is :ref:`not an asyncio task <no-current-task>`.
             BackendUnavailableError: The server did not respond within ``timeout`` or within the
                 client's ``outage_timeout``, whichever ended first.
             BackendError: The server returned an error.

@@ -6,7 +6,6 @@ in their subclasses.
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import threading
 import weakref
@@ -16,6 +15,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from fencedlock._runtime.owners import running_task
 from fencedlock._token import FencingToken
 from fencedlock.compat._keys import Key, bytes_of, is_redis_error, text_of
 from fencedlock.compat._renewals import Job, TaskRenewal, ThreadRenewal
@@ -95,10 +95,7 @@ class Grants:
 
 
 def _caller() -> object:
-    try:
-        return asyncio.current_task() or threading.current_thread()
-    except RuntimeError:  # No event loop is running.
-        return threading.current_thread()
+    return running_task() or threading.current_thread()
 
 
 class _Latest:

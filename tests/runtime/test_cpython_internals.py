@@ -86,6 +86,17 @@ def test_the_running_loop_is_found(has_private_name: bool) -> None:
     assert asyncio.run(finds_its_loop())
 
 
+def test_a_task_that_is_implemented_in_python_is_found() -> None:
+    async def running_task() -> object:
+        return owners.running_task()
+
+    async def main() -> None:
+        task = vars(asyncio.tasks)["_PyTask"](running_task())
+        assert await task is task
+
+    asyncio.run(main())
+
+
 def test_a_child_of_multiprocessing_is_recognized() -> None:
     is_child = multiprocessing.parent_process() is not None
     assert lifecycle._is_child_process(multiprocessing.current_process()) == is_child
