@@ -6,7 +6,7 @@ from fencedlock._core.claims import Claim, Hold, Owner
 from fencedlock._core.shared_locks import fits
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import LockEntry
-from fencedlock._runtime.owners import current_owner, this_thread
+from fencedlock._runtime.owners import current_owner, running_loop, this_thread
 from fencedlock.errors import WouldDeadlockError
 
 
@@ -20,11 +20,25 @@ def raise_if_deadlocked(entry: LockEntry, claim: Claim) -> None:
         holder = stuck[0].acquirer or stuck[0].owner
         raise WouldDeadlockError(
             f"waiting for lock {entry.name!r} would deadlock, because it is held by "
-            f"{holder.name()} in the calling thread: wait in another thread (from a coroutine, "
-            "use asyncio.to_thread)",
+            f"{holder.name()} in the calling thread: {_remedy(holder)}",
             lock=entry.name,
             owner=stuck[0].claim_id,
         )
+
+
+def _remedy(holder: Owner) -> str:
+    """Return what a blocking caller can do about this holder, without getting another error."""
+    caller = current_owner()
+    if holder is caller:
+        return "release the lock first"
+    if running_loop() is None:
+        return "wait in another thread"
+    if holder is caller.thread:
+        return "release the lock before you run the event loop"
+    return (
+        "in a coroutine, import the class from fencedlock.asyncio and write 'async with', or put "
+        "the decorator on an async def"
+    )
 
 
 def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:

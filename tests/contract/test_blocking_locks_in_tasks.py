@@ -73,6 +73,26 @@ def test_another_task_cannot_acquire_wait_for_or_release_a_held_lock(
     assert other.ask("acquire", name) is True
 
 
+def test_the_advice_for_a_deadlock_depends_on_the_holder(
+    client: fencedlock.Client, name: str
+) -> None:
+    lock = client.RLock(name)
+
+    async def wait(advice: str) -> None:
+        with pytest.raises(fencedlock.WouldDeadlockError, match=advice):
+            lock.acquire()
+
+    async def main() -> None:
+        with lock:
+            await asyncio.create_task(wait(r"import the class from fencedlock\.asyncio"))
+        async with fencedlock.asyncio.Lock(name, client=client):
+            await wait("release the lock first")
+
+    run(main())
+    with lock:  # an asyncio lock could not wait for this holder either
+        run(wait("release the lock before you run the event loop"))
+
+
 def test_a_thread_and_its_task_are_different_owners(client: fencedlock.Client, name: str) -> None:
     lock = client.RLock(name)
 
