@@ -35,6 +35,7 @@ from fencedlock._api.semaphore import Permit, Semaphore
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_flag, checked_keep, in_seconds
 from fencedlock._core.claims import Hold, Owner
+from fencedlock._decorators.names import raise_if_no_name, template
 from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.clock import now_seconds
@@ -170,6 +171,8 @@ def exclusive(
             function does not have.
         ConfigurationError: ``at_least`` is used with a quorum of Redis servers. If the client is
             not known yet, the error is :ref:`raised later <quorum-limitations>`.
+        ConfigurationError: Raised by a call of the decorated function, if an argument would put a
+            :ref:`memory address <objects-in-names>` into the name.
         ConfigurationError: Raised by a call of the decorated function, if another decorator, below
             this one, hides that the function is a generator or an ``async def`` function. The body
             of such a function would run only after the lock was released.
@@ -268,6 +271,8 @@ def limited(
             function does not have.
         ConfigurationError: The client uses a quorum of Redis servers. If the client is not known
             yet, the error is :ref:`raised later <quorum-limitations>`.
+        ConfigurationError: Raised by a call of the decorated function, if an argument would put a
+            :ref:`memory address <objects-in-names>` into the name.
         ConfigurationError: Raised by a call of the decorated function, if another decorator, below
             this one, hides that the function is a generator or an ``async def`` function. The body
             of such a function would run only after the permit was released.
@@ -558,6 +563,8 @@ def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
     Raises:
         ConfigurationError: ``name`` refers to a parameter that the function does not have, or the
             function is a generator.
+        ConfigurationError: Raised by a call of the decorated function, if an argument would put a
+            :ref:`memory address <objects-in-names>` into the name.
         NotOwnedError: Raised by a call of the decorated function, if the caller does not hold the
             lock.
         LockLostError: Raised by a call of the decorated function, if the lease was lost.
@@ -605,49 +612,3 @@ def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
         return check_and_call
 
     return decorate
-
-
-def raise_if_no_name(name: object, decorator: str) -> None:
-    """Raise ConfigurationError if a decorator got something else than the name of a lock."""
-    if not isinstance(name, str):
-        raise ConfigurationError(
-            f"@{decorator} needs the name of a lock, as in @{decorator}('orders/{{id}}')"
-        )
-
-
-def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
-    """Return a function that makes the name of a lock from the arguments of a call.
-
-    Raises ConfigurationError if the name has a field that is no parameter of the function.
-    """
-    signature = inspect.signature(function)
-
-    def name_of(*args: Any, **kwargs: Any) -> str:
-        bound = signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return name.format(**bound.arguments)
-
-    try:
-        name.format(**dict.fromkeys(signature.parameters, _ANYTHING))
-    except (LookupError, ValueError) as error:
-        raise ConfigurationError(
-            f"can't fill in the lock name {name!r}: its braces must have only parameters of "
-            f"{function.__qualname__}{signature}. For a literal brace, write {{{{ or }}}}"
-        ) from error
-    return name_of
-
-
-class _Anything:
-    """Has every attribute and item, so that a template may use those of an argument."""
-
-    def __getattr__(self, name: str) -> _Anything:
-        return self
-
-    def __getitem__(self, key: object) -> _Anything:
-        return self
-
-    def __format__(self, spec: str) -> str:
-        return ""
-
-
-_ANYTHING = _Anything()

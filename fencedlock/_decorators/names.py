@@ -1,0 +1,91 @@
+"""Makes the name of a lock from a decorator's template and the arguments of a call."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from string import Formatter
+from typing import Any
+
+from fencedlock.errors import ConfigurationError
+
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}[>;,]")
+"""How Python shows an address, as in ``<shop.Account object at 0x7f3a5c1d2e90>``."""
+
+
+def raise_if_no_name(name: object, decorator: str) -> None:
+    """Raise ConfigurationError if a decorator got something else than the name of a lock."""
+    if not isinstance(name, str):
+        raise ConfigurationError(
+            f"@{decorator} needs the name of a lock, as in @{decorator}('orders/{{id}}')"
+        )
+
+
+def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
+    """Return a function that makes the name of a lock from the arguments of a call.
+
+    Raises ConfigurationError if the name has a field that is no parameter of the function. The
+    returned function raises it if an argument would put a memory address into the name.
+    """
+    signature = inspect.signature(function)
+
+    def name_of(*args: Any, **kwargs: Any) -> str:
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        filled = name.format(**bound.arguments)
+        if "<" in filled:  # every default representation begins like this, and few names have it
+            _AddressCheck(name).vformat(name, (), bound.arguments)
+        return filled
+
+    try:
+        name.format(**dict.fromkeys(signature.parameters, _ANYTHING))
+    except (LookupError, ValueError) as error:
+        raise ConfigurationError(
+            f"can't fill in the lock name {name!r}: its braces must have only parameters of "
+            f"{function.__qualname__}{signature}. For a literal brace, write {{{{ or }}}}"
+        ) from error
+    return name_of
+
+
+class _AddressCheck(Formatter):
+    """Refuses a field whose text has a memory address, which would give each object its own lock.
+
+    The check reads the text and not the class, because the object may be inside a tuple or a
+    dataclass.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        converted = super().convert_field(value, conversion)
+        return converted if conversion is None else self._checked(value, converted)
+
+    def format_field(self, value: Any, format_spec: str) -> str:
+        return self._checked(value, format(value, format_spec))
+
+    def _checked(self, value: object, text: str) -> str:
+        if not isinstance(value, str | bytes) and _ADDRESS.search(text):
+            raise ConfigurationError(
+                f"can't fill in the lock name {self._name!r} with {text}, because a memory address "
+                "is different in each process, so the calls would not exclude each other. Use an "
+                "attribute that identifies the object, as in 'accounts/{account.id}'"
+            )
+        return text
+
+
+class _Anything:
+    """Has every attribute and item, so that a template may use those of an argument."""
+
+    def __getattr__(self, name: str) -> _Anything:
+        return self
+
+    def __getitem__(self, key: object) -> _Anything:
+        return self
+
+    def __format__(self, spec: str) -> str:
+        return ""
+
+
+_ANYTHING = _Anything()

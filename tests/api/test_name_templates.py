@@ -1,0 +1,128 @@
+"""The names that decorators make from arguments are the same in every process."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import weakref
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+import fencedlock
+from fencedlock import exclusive, limited, requires
+
+REFUSAL = r"can't fill in the lock name '.*/\{.*' with .* at 0x.*a memory address"
+
+
+class Account:
+    id = 7
+
+    def charge(self) -> None:
+        pass
+
+
+class WithStr(Account):
+    def __str__(self) -> str:
+        return "seven"
+
+
+class WithRepr(Account):
+    def __repr__(self) -> str:
+        return "<Sensor at 0x48>"
+
+
+class WithFormat(Account):
+    def __format__(self, spec: str) -> str:
+        return f"<{spec}>"
+
+
+@dataclass
+class Order:
+    account: object
+
+
+ACCOUNT = Account()
+
+
+@pytest.fixture
+def name() -> str:
+    """A name without the id of the test, whose braces would be filled in too."""
+    return "templates"
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("{value}", ACCOUNT),
+        ("{value!s}", WithFormat()),
+        ("{value!r}", WithStr()),
+        ("{value!a:.55}", ACCOUNT),
+        ("{value.account}", Order(ACCOUNT)),
+        ("{value[0]}", [ACCOUNT]),
+        ("{value}", (1, [{"key": WithStr()}])),
+        ("{value}", Order(ACCOUNT)),
+        ("{value}", lambda: None),
+        ("{value}", functools.partial(print, ACCOUNT)),
+        ("{value}", weakref.ref(ACCOUNT)),
+        ("{value}", iter([])),
+        ("{value.charge}", ACCOUNT),
+        ("{value.lower}", "a string"),
+    ],
+)
+def test_a_memory_address_is_refused(
+    client: fencedlock.Client, name: str, field: str, value: object
+) -> None:
+    @exclusive(f"{name}/{field}", client=client)
+    def charge(value: object) -> None:
+        raise AssertionError
+
+    with pytest.raises(fencedlock.ConfigurationError, match=REFUSAL):
+        charge(value)
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "text"),
+    [
+        ("<{value.id:03}>", ACCOUNT, "<007>"),
+        ("<{value}>", WithStr(), "<seven>"),
+        ("{value}", (WithRepr(),), "(<Sensor at 0x48>,)"),
+        ("{value:short}", WithFormat(), "<short>"),
+        ("{value}", int, "<class 'int'>"),
+        ("{value!s}", "<object at 0x7f3a5c1d2e90>", "<object at 0x7f3a5c1d2e90>"),
+    ],
+)
+def test_a_value_with_its_own_text_is_accepted(
+    client: fencedlock.Client, name: str, field: str, value: object, text: str
+) -> None:
+    @exclusive(f"{name}/{field}", client=client)
+    def charge(value: object, unused: object = ACCOUNT) -> bool:
+        return client.inspect(f"{name}/{text}").locked
+
+    assert charge(value)
+
+
+@pytest.mark.parametrize("decorator", ["exclusive", "limited", "requires"])
+def test_each_decorator_refuses_a_memory_address(
+    client: fencedlock.Client, name: str, decorator: str
+) -> None:
+    decorators: dict[str, Any] = {
+        "exclusive": exclusive(name + "/{account}", busy="skip", client=client),
+        "limited": limited(name + "/{account}", 2, client=client),
+        "requires": requires(name + "/{account}"),
+    }
+
+    async def coroutine(account: Account) -> None:
+        pass
+
+    def generator(account: Account) -> Iterator[int]:
+        yield 1
+
+    decorate = decorators[decorator]
+    with pytest.raises(fencedlock.ConfigurationError, match=REFUSAL):
+        asyncio.run(decorate(coroutine)(ACCOUNT))
+    if decorator != "requires":
+        with pytest.raises(fencedlock.ConfigurationError, match=REFUSAL):
+            next(decorate(generator)(ACCOUNT))
