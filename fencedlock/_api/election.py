@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -415,8 +414,10 @@ class Election(BaseElection[Term]):
 
 
 def _finished(result: _R) -> _R:
-    if inspect.iscoroutine(result) or inspect.isgenerator(result):
-        result.close()
+    # inspect.iscoroutine() and its relatives do not know the objects of Cython and mypyc.
+    if isinstance(result, Coroutine | Generator | AsyncGenerator):
+        if not isinstance(result, AsyncGenerator):
+            result.close()
         raise ConfigurationError(
             "run() got a coroutine or generator function, whose code would run only after the "
             "leadership has ended. Pass a plain function, or use fencedlock.asyncio.Election for "

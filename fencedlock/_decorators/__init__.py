@@ -36,7 +36,12 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_flag, checked_keep, in_seconds
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._decorators.names import raise_if_no_name, template
-from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
+from fencedlock._decorators.results import (
+    StreamCheck,
+    is_body_of,
+    name_of_function,
+    raise_if_unfinished,
+)
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import reset_if_forked
@@ -173,9 +178,9 @@ def exclusive(
             not known yet, the error is :ref:`raised later <quorum-limitations>`.
         ConfigurationError: Raised by a call of the decorated function, if an argument would put a
             :ref:`memory address <objects-in-names>` into the name.
-        ConfigurationError: Raised by a call of the decorated function, if another decorator, below
-            this one, hides that the function is a generator or an ``async def`` function. The body
-            of such a function would run only after the lock was released.
+        ConfigurationError: Raised by a call of the decorated function, if a compiler or a
+            decorator below this one hides that the function is a generator or an ``async def``
+            function. Its body would run only after the lock was released.
 
     Example:
         >>> @fencedlock.exclusive("reports/{day}", busy="skip")
@@ -273,9 +278,9 @@ def limited(
             yet, the error is :ref:`raised later <quorum-limitations>`.
         ConfigurationError: Raised by a call of the decorated function, if an argument would put a
             :ref:`memory address <objects-in-names>` into the name.
-        ConfigurationError: Raised by a call of the decorated function, if another decorator, below
-            this one, hides that the function is a generator or an ``async def`` function. The body
-            of such a function would run only after the permit was released.
+        ConfigurationError: Raised by a call of the decorated function, if a compiler or a
+            decorator below this one hides that the function is a generator or an ``async def``
+            function. Its body would run only after the permit was released.
 
     Example:
         >>> @fencedlock.limited("llm/{customer}", 5, timeout=30)
@@ -562,7 +567,8 @@ def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
 
     Raises:
         ConfigurationError: ``name`` refers to a parameter that the function does not have, or the
-            function is a generator.
+            function is a generator. If a compiler or another decorator hides the generator, a call
+            raises the error.
         ConfigurationError: Raised by a call of the decorated function, if an argument would put a
             :ref:`memory address <objects-in-names>` into the name.
         NotOwnedError: Raised by a call of the decorated function, if the caller does not hold the
@@ -589,11 +595,7 @@ def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
             return type(function)(decorate(function.__func__))
         shape = _shape_of(function)
         if shape.is_generator:
-            raise ConfigurationError(
-                f"{getattr(function, '__qualname__', function)} is a generator, which @requires "
-                "does not support. Remove the decorator, and call assert_held() inside the "
-                "generator"
-            )
+            raise _unsupported_generator(function)
         name_of = template(name, function)
         if shape.is_async:
 
@@ -607,8 +609,18 @@ def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
         @functools.wraps(function)
         def check_and_call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
             assert_held(name_of(*args, **kwargs))
-            return function(*args, **kwargs)
+            result = function(*args, **kwargs)
+            if is_body_of(function, result):  # a compiler or another decorator has hidden it
+                raise _unsupported_generator(function)
+            return result
 
         return check_and_call
 
     return decorate
+
+
+def _unsupported_generator(function: Callable[..., object]) -> ConfigurationError:
+    return ConfigurationError(
+        f"{name_of_function(function)} is a generator, which @requires does not support. Remove "
+        "the decorator, and call assert_held() inside the generator"
+    )

@@ -5,9 +5,11 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from string import Formatter
 from typing import Any
 
+from fencedlock._decorators.results import name_of_function
 from fencedlock.errors import ConfigurationError
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}[>;,]")
@@ -28,7 +30,13 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
     Raises ConfigurationError if the name has a field that is no parameter of the function. The
     returned function raises it if an argument would put a memory address into the name.
     """
-    signature = inspect.signature(function)
+    with suppress(LookupError, ValueError):
+        constant = name.format()
+        return lambda *_args, **_kwargs: constant  # needs no signature, which compilers may omit
+    try:
+        signature = inspect.signature(function)
+    except ValueError:
+        signature = inspect.Signature()
 
     def name_of(*args: Any, **kwargs: Any) -> str:
         bound = signature.bind(*args, **kwargs)
@@ -43,7 +51,8 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
     except (LookupError, ValueError) as error:
         raise ConfigurationError(
             f"can't fill in the lock name {name!r}: its braces must have only parameters of "
-            f"{function.__qualname__}{signature}. For a literal brace, write {{{{ or }}}}"
+            f"{name_of_function(function)}{signature}. For a literal brace, write {{{{ or }}}}. "
+            "If a compiler hides the parameters, acquire the lock inside the function instead"
         ) from error
     return name_of
 

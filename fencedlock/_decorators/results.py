@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from typing import Any
 
 from fencedlock.errors import ConfigurationError
+
+_GENERATORS = (Generator, AsyncGenerator)
 
 _NO_STREAMS = ("__len__", "__getitem__", "read", "fetchall", "to_list")
 """The methods that identify collections, query sets, files and database cursors."""
@@ -21,26 +23,39 @@ def raise_if_unfinished(function: Callable[..., object], result: object) -> None
     """Raise ConfigurationError if the result of a call shows that the body has not run yet."""
     # What contextlib.contextmanager has made of a generator returns an object that has it.
     body = getattr(result, "gen", None) if type(result).__module__ == "contextlib" else result
-    code = getattr(body, "gi_code", None) or getattr(body, "ag_code", None)
-    is_own = code is not None and code is getattr(inspect.unwrap(function), "__code__", None)
-    if not (is_own or inspect.iscoroutine(body)):
+    # inspect.iscoroutine() and its relatives do not know the objects of Cython and mypyc.
+    if body is None or not (isinstance(body, Coroutine) or is_body_of(function, body)):
         return
-    if inspect.iscoroutine(body) or inspect.isgenerator(body):
+    if isinstance(body, Coroutine | Generator):
         body.close()
     advice = "Put @exclusive or @limited directly above the def, below any other decorators"
     if body is not result:
         advice = "Remove the decorator, and acquire the lock inside the context manager"
+    elif not hasattr(inspect.unwrap(function), "__code__"):
+        advice += ". If the function is compiled, acquire the lock inside the function instead"
     raise ConfigurationError(
-        f"{_name_of(function)} returned a generator or coroutine, whose code would run without "
-        f"the lock. {advice}"
+        f"{name_of_function(function)} returned a generator or coroutine, whose code would run "
+        f"without the lock. {advice}"
     )
+
+
+def is_body_of(function: Callable[..., object], result: object) -> bool:
+    """Return True if the result is a generator that may be the code of the function itself."""
+    if not isinstance(result, _GENERATORS):
+        return False
+    original = inspect.unwrap(function)
+    if inspect.isgeneratorfunction(original) or inspect.isasyncgenfunction(original):
+        return True
+    # A function of mypyc, or of Cython with binding=False, does not say whether it is a generator.
+    is_compiled = not (inspect.isgenerator(result) or inspect.isasyncgen(result))
+    return is_compiled and not hasattr(original, "__code__")
 
 
 class StreamCheck:
     """Warns the first time that a function returns a stream. Any thread may call it."""
 
     def __init__(self, function: Callable[..., object], lock_name: str) -> None:
-        self._function_name = _name_of(function)
+        self._function_name = name_of_function(function)
         self._lock_name = lock_name
         self._unused = [True]
         """Has an item until the warning is issued. Only one thread can remove that item."""
@@ -101,5 +116,7 @@ def _defines(cls: type, name: str) -> bool:
     return False
 
 
-def _name_of(function: Callable[..., object]) -> str:
-    return getattr(function, "__qualname__", None) or type(function).__qualname__
+def name_of_function(function: Callable[..., object]) -> str:
+    """Return the name of any callable, for a message."""
+    name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None)
+    return name or type(function).__qualname__

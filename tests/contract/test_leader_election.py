@@ -9,7 +9,7 @@ import queue
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing
 from typing import Any
@@ -210,6 +210,14 @@ def test_async_run_campaigns_again_after_a_loss_in_an_exception_group(
         return len(terms)
 
     assert asyncio.run(fencedlock.asyncio.Election(name, client=client).run(lead)) == 2
+
+
+def test_run_refuses_an_asynchronous_generator_function(client: Client, name: str) -> None:
+    async def lead(_: object) -> AsyncIterator[None]:
+        yield
+
+    with pytest.raises(ConfigurationError, match="after the leadership has ended"):
+        client.Election(name).run(lead)
 
 
 def test_run_propagates_errors_from_the_leader_function(
