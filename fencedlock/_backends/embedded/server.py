@@ -67,6 +67,11 @@ class EmbeddedServer:
                 "for example embedded:///tmp/locks"
             )
         script = [_find_python(), "-I", "-S", guardian.__file__]
+        if not Path(guardian.__file__).exists():
+            raise ConfigurationError(
+                f"embedded:// has to run the script {guardian.__file__}, which is not a file, as "
+                "in a zip archive: run a redis-server yourself and use its URL"
+            )
         self._guardian = [*script, str(self.folder), *find_servers()]
         self._mutex = make_mutex()
         self._opened: int | None = None
