@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
@@ -29,7 +29,7 @@ def assert_refused(function: Callable[[], Coroutine[Any, Any, object]]) -> None:
 
     def start(ended: asyncio.Future[None]) -> None:
         try:
-            with closing(function()) as coroutine:
+            with closing(function()) as coroutine, suppress(StopIteration):
                 coroutine.send(None)
         except Exception as error:
             ended.set_exception(error)

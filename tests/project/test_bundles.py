@@ -57,6 +57,8 @@ def output_of(*command: str | Path, path: Path) -> str:
     """Run a command in the folder of ``path``, with ``path`` first on the module search path."""
     environment = os.environ | {"PYTHONPATH": str(path)}
     ran = subprocess.run(command, cwd=path.parent, env=environment, capture_output=True, text=True)
+    if "ERROR: Python shared library" in ran.stderr:  # sysconfig does not reliably tell
+        pytest.skip("PyInstaller needs a Python with a shared library")
     assert ran.returncode == 0, ran.stderr[-5000:]
     return ran.stdout
 
