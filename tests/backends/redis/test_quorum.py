@@ -254,8 +254,9 @@ def test_a_newly_won_server_does_not_undo_a_forced_release(
         lock.release()
 
 
+@pytest.mark.parametrize("renews", [True, False])
 def test_a_late_grant_does_not_undo_a_forced_release(
-    nodes: list[RedisServer], connect: Connect
+    renews: bool, nodes: list[RedisServer], connect: Connect
 ) -> None:
     client, first, second = (connect(url) for url in (url_of(nodes), nodes[0].url, nodes[1].url))
     lock = client.RLock("x", ttl=60)
@@ -269,8 +270,9 @@ def test_a_late_grant_does_not_undo_a_forced_release(
     finally:
         nodes[0].thaw()
     eventually(lambda: first.inspect("x").locked or lock.lost.is_set())
-    with pytest.raises(fencedlock.LockLostError):
-        lock.renew()
+    if renews:
+        with pytest.raises(fencedlock.LockLostError):
+            lock.renew()
     with pytest.raises(fencedlock.LockLostError):
         lock.release()
 

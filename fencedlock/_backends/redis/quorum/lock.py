@@ -461,6 +461,7 @@ class QuorumLock:
         at_server = None if hold is None else self.hold_at(hold, vote)
         if at_server is not None:
             claim = at_server.claim
+            counts = vote.counts
             was_lifted = vote.lifts_to > 0
             was_requesting = vote.is_requesting
             response = yield from lock.end(at_server, timeout_seconds, attempts)
@@ -473,6 +474,8 @@ class QuorumLock:
             if isinstance(response, NotOurs) and was_lifted:
                 # The hold was not lost. It has a new token by now, and must be withdrawn.
                 response = None
+            elif response is RELEASED and not counts:
+                response = None  # The server may have been won after a forced release.
         with self._mutex:
             if vote.claim.may_exist:
                 vote.begin_anew()
