@@ -490,7 +490,7 @@ def _may_become_default(client: Client, call: Call) -> bool:
             _has_forked_default = False
         if call.is_by_import:
             return not _has_asked and not _defer_to_parent(client, call.site)
-        _has_asked = _parent_settings is not None
+        _has_asked = is_worker()
         django.allow_other_databases()
         return True
 

@@ -22,6 +22,7 @@ from typing import NamedTuple, Self
 from fencedlock._api.base_client import realm_of
 from fencedlock._api.client import Client, Recipe, recipe_if_any
 from fencedlock._platform.interrupts import raise_if_handlers
+from fencedlock._platform.workers import starts_worker
 from fencedlock.errors import ConfigurationError
 
 IMPLICIT_SITE = "FENCEDLOCK_URL"
@@ -61,8 +62,7 @@ def current_call() -> Call:
     """Describe the call of ``configure()`` that this thread is making."""
     frame = inspect.currentframe()
     sets_up_django = False
-    # A worker starts in _bootstrap(). After a fork, the older frames are those of its parent.
-    while frame is not None and frame.f_code.co_name not in ("<module>", "_bootstrap"):
+    while frame is not None and frame.f_code.co_name != "<module>" and not starts_worker(frame):
         sets_up_django |= (frame.f_globals.get("__name__"), frame.f_code.co_name) == _DJANGO_SETUP
         frame = frame.f_back
     if frame is None or frame.f_code.co_name != "<module>":

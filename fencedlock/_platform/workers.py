@@ -14,6 +14,7 @@ import functools
 import multiprocessing
 import os
 import sys
+from types import FrameType
 
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.liveness import process_status
@@ -33,6 +34,12 @@ def is_worker() -> bool:
         return True
     parent_pids = [getattr(process, "_parent_pid", None) for process in _current_processes()]
     return any(parent_pids)
+
+
+def starts_worker(frame: FrameType) -> bool:
+    """Return True for the frame in which a worker starts. A fork keeps its parent's older ones."""
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    return frame.f_code.co_name == "_bootstrap" and package in _PACKAGES
 
 
 def is_isolated_interpreter() -> bool:

@@ -213,6 +213,29 @@ def test_an_import_in_a_worker_cannot_select_other_locks(method: str, script: Sc
     assert others == ["busy", "acquired", "busy"]
 
 
+@every_method
+def test_an_import_is_recognized_whatever_its_functions_are_called(
+    method: str, script: Script
+) -> None:
+    """``multiprocessing`` starts a worker in a function that is called ``_bootstrap``."""
+    source = "from tasks import *\ndef _bootstrap(): fencedlock.configure(URL)\n_bootstrap()"
+    (script.folder / "application.py").write_text(source)
+    error = script.run(method, "use_shop(); contend(imported)", at_import=IMPORTING)
+    assert "selects another server or namespace" in error
+
+
+@every_method
+def test_an_import_does_not_undo_the_initializer_of_an_unconfigured_parent(
+    method: str, script: Script
+) -> None:
+    (script.folder / "application.py").write_text(APPLICATION)
+    main = """
+        with fencedlock.connect(URL, namespace="shop").Lock(lock.name):
+            print(in_worker(imported, initializer=use_shop))
+    """
+    assert script.run(method, main, at_import=IMPORTING) == "busy"
+
+
 @pytest.mark.skipif("forkserver" not in METHODS, reason="needs a fork server")
 def test_a_preloaded_module_cannot_select_other_locks(script: Script) -> None:
     (script.folder / "application.py").write_text(APPLICATION)
