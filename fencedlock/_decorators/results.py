@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from typing import Any
 
 from fencedlock.errors import ConfigurationError
@@ -23,11 +23,12 @@ def raise_if_unfinished(function: Callable[..., object], result: object) -> None
     """Raise ConfigurationError if the result of a call shows that the body has not run yet."""
     # What contextlib.contextmanager has made of a generator returns an object that has it.
     body = getattr(result, "gen", None) if type(result).__module__ == "contextlib" else result
-    # inspect.iscoroutine() and its relatives do not know the objects of Cython and mypyc.
-    if body is None or not (isinstance(body, Coroutine) or is_body_of(function, body)):
+    if body is None or not (_is_awaited_later(function, body) or is_body_of(function, body)):
         return
     if isinstance(body, Coroutine | Generator):
         body.close()
+    elif isinstance(body, Awaitable) and hasattr(body, "cancel"):  # a task that has not begun
+        body.cancel()
     advice = "Put @exclusive or @limited directly above the def, below any other decorators"
     if body is not result:
         advice = "Remove the decorator, and acquire the lock inside the context manager"
@@ -37,6 +38,14 @@ def raise_if_unfinished(function: Callable[..., object], result: object) -> None
         f"{name_of_function(function)} returned a generator or coroutine, whose code would run "
         f"without the lock. {advice}"
     )
+
+
+def _is_awaited_later(function: Callable[..., object], result: object) -> bool:
+    """Return True for a coroutine, or for an awaitable that stands for an ``async def``."""
+    # inspect.iscoroutine() and its relatives do not know the objects of Cython and mypyc.
+    if isinstance(result, Coroutine):
+        return True
+    return isinstance(result, Awaitable) and inspect.iscoroutinefunction(inspect.unwrap(function))
 
 
 def is_body_of(function: Callable[..., object], result: object) -> bool:

@@ -68,6 +68,7 @@ def name() -> str:
         ("{value}", functools.partial(print, ACCOUNT)),
         ("{value}", weakref.ref(ACCOUNT)),
         ("{value}", iter([])),
+        ("{value}", asyncio.Lock()),
         ("{value.charge}", ACCOUNT),
         ("{value.lower}", "a string"),
     ],

@@ -78,7 +78,7 @@ def test_static_methods_class_methods_and_callables_can_be_decorated(
     assert Jobs.of_class() == "Jobs"
 
 
-@pytest.mark.parametrize("kind", ["coroutine", "generator", "contextmanager"])
+@pytest.mark.parametrize("kind", ["coroutine", "task", "generator", "contextmanager"])
 def test_a_body_that_would_run_without_the_lock_is_refused(
     kind: str, client: fencedlock.Client, name: str
 ) -> None:
@@ -91,6 +91,7 @@ def test_a_body_that_would_run_without_the_lock_is_refused(
 
     made: dict[str, Callable[[], Any]] = {
         "coroutine": coroutine,
+        "task": functools.wraps(coroutine)(lambda: asyncio.ensure_future(coroutine())),
         "generator": generator,
         "contextmanager": contextlib.contextmanager(generator),
     }
