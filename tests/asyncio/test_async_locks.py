@@ -368,7 +368,7 @@ def test_arguments_are_checked_when_the_call_is_made(client: fencedlock.Client, 
         _ = lock.acquire(timeout=-2)
     with pytest.raises(fencedlock.ConfigurationError, match="ttl"):
         RLock(name, client=client, ttl=0)
-    with pytest.raises(RuntimeError, match="no running event loop"):
+    with pytest.raises(fencedlock.ConfigurationError, match="in an asyncio task"):
         lock.acquire().send(None)
 
 
