@@ -161,11 +161,23 @@ def is_callers(hold: Hold) -> bool:
     return (hold.acquirer or hold.owner) is current_owner()
 
 
-def timeout_until(deadline: float) -> float:
-    """Return the timeout for the next lock."""
-    if deadline == FOR_EVER:
-        return -1
-    return max(0.0, deadline - now_seconds())
+class Wait(NamedTuple):
+    """The time that one acquisition has for all its locks."""
+
+    deadline: float
+    is_blocking: bool
+
+    @classmethod
+    def of(cls, timeout_seconds: float) -> Wait:
+        """Return the wait that begins now."""
+        return cls(now_seconds() + timeout_seconds, timeout_seconds > 0)
+
+    def next_timeout(self) -> float:
+        """Return the timeout for the next lock."""
+        if self.deadline == FOR_EVER:
+            return -1
+        # With a timeout of 0, the lock would wait a whole socket_timeout for a silent server.
+        return max(self.deadline - now_seconds(), 1e-6 if self.is_blocking else 0.0)
 
 
 def raise_first(errors: list[FencedLockError]) -> None:

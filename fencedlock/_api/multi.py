@@ -15,8 +15,8 @@ from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.lock_group import (
     AttemptResult,
     LockGroup,
+    Wait,
     raise_first,
-    timeout_until,
 )
 from fencedlock._api.locks import BlockingLock
 from fencedlock._api.statement import ExitWatch, WithStatement, acquire_watched, leave
@@ -228,7 +228,7 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         self, timeout_seconds: float, cancel: Cancellation | None, statement: Dropped | None
     ) -> tuple[FencingToken, ...] | None:
         """Acquire all the locks and return their tokens, or None if the time runs out."""
-        deadline = now_seconds() + timeout_seconds
+        wait = Wait.of(timeout_seconds)
         pin = object()
         levels: list[_Level] = []
         posts: list[Callable[[], None]] = []
@@ -236,8 +236,8 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         try:
             self._group.pin(pin)
             levels = [self._watch(lock, statement, posts) for lock in self._group.in_order]
-            while (result := self._attempt_all(levels, deadline, cancel)) is AttemptResult.RETRY:
-                _roll_back(levels, deadline)
+            while (result := self._attempt_all(levels, wait, cancel)) is AttemptResult.RETRY:
+                _roll_back(levels, wait.deadline)
             tokens = None
             if result is AttemptResult.ACQUIRED:
                 if statement is not None:
@@ -245,12 +245,12 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
                         level.enter()
                 tokens = self.tokens
             else:
-                _roll_back(levels, deadline)
+                _roll_back(levels, wait.deadline)
             self._group.unpin(pin)
         except BaseException:
             try:
                 self._group.unpin(pin)
-                _roll_back(levels, deadline)
+                _roll_back(levels, wait.deadline)
             except BaseException:  # a second interrupt
                 list(post_all)  # one call of C code passes the levels to their heartbeats
                 raise
@@ -271,19 +271,19 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         return _Level(lock, watch)
 
     def _attempt_all(
-        self, levels: list[_Level], deadline: float, cancel: Cancellation | None
+        self, levels: list[_Level], wait: Wait, cancel: Cancellation | None
     ) -> AttemptResult:
         """Acquire the locks in order. After a failure, the caller releases those acquired."""
         self._group.held_before()  # raises an error if the caller holds a lock that is lost
         try:
             for lock, watch in levels:
-                if not acquire_watched(lock, watch, timeout_until(deadline), cancel):
+                if not acquire_watched(lock, watch, wait.next_timeout(), cancel):
                     self._group.found_busy(lock)
                     return AttemptResult.TIMED_OUT
             for lock in self._group.in_order:
                 lock.ensure_held()
         except LockLostError:
-            return AttemptResult.RETRY if now_seconds() < deadline else AttemptResult.TIMED_OUT
+            return AttemptResult.RETRY if now_seconds() < wait.deadline else AttemptResult.TIMED_OUT
         return AttemptResult.ACQUIRED
 
     def release(self) -> None:

@@ -372,8 +372,11 @@ class Acquisition(ABC):
         """
         if not isinstance(error, BackendUnavailableError) or is_final(error):
             return False
-        if not until - SHORT_SECONDS <= now_seconds() < claim.give_up_at + GRACE_SECONDS:
+        now = now_seconds()
+        if not until - SHORT_SECONDS <= now < claim.give_up_at + GRACE_SECONDS:
             return False
+        if until - asked_at >= self.settings.request_seconds and now < claim.give_up_at:
+            return False  # A longer outage timeout would not give the next request more time.
         return self.state.has_responded_since(claim.bound, asked_at)
 
     def _outage_poll_at(self) -> float:

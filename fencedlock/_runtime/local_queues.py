@@ -153,6 +153,8 @@ class LocalQueue:
     _failing: frozenset[Claim] = frozenset()
     """The members whose requests have failed since the last response."""
     _failing_since = 0.0
+    _waited_until = 0.0
+    """When a member last gave up its place at the server. The lock was busy until then."""
 
     def __init__(
         self, queues: dict[QueueKey, LocalQueue], key: QueueKey, size: int, holds: Holds | None
@@ -184,6 +186,8 @@ class LocalQueue:
         with STATE_MUTEX:
             self._members.pop(claim, None)
             self._backlog.pop(claim, None)
+            if hold is None and now_seconds() < claim.alive_until:
+                self._waited_until = now_seconds()
             if self._moving is claim:
                 self._moving = None
             if self.heir is claim:
@@ -315,7 +319,9 @@ class LocalQueue:
         error = self._error
         if error is not None:
             raise _copy_for(claim, error)
-        return self._has_service and self._has_waiter_at_server()
+        # Otherwise a crowd whose timeouts end together would flood the client's connections.
+        was_busy = self._waited_until >= self._backlog.get(claim, math.inf)
+        return self._has_service and (was_busy or self._has_waiter_at_server())
 
     # --- the requests of the members
 

@@ -14,8 +14,8 @@ from fencedlock._api.handle import handle_of
 from fencedlock._api.lock_group import (
     AttemptResult,
     HeldBefore,
+    Wait,
     raise_first,
-    timeout_until,
 )
 from fencedlock._api.multi import BaseMultiLock
 from fencedlock._api.wrong_statement import refuses_with
@@ -83,27 +83,28 @@ class MultiLock(BaseMultiLock[TaskLock]):
         Raises:
             FencedLockError: Any error that :meth:`RLock.acquire` raises.
         """
-        deadline = now_seconds() + seconds_to_wait(blocking, timeout)
-        return self._acquire_on_behalf_of(current_owner(), deadline)
+        return self._acquire_on_behalf_of(
+            current_owner(), Wait.of(seconds_to_wait(blocking, timeout))
+        )
 
-    async def _acquire_on_behalf_of(self, caller: Caller, deadline: float) -> bool:
+    async def _acquire_on_behalf_of(self, caller: Caller, wait: Wait) -> bool:
         """Acquire for the task that called :meth:`acquire`, even if another task awaits it."""
         if caller.kind != "task":
             for lock in self.locks:
                 raise_if_task_would_end(handle_of(lock), self._acquire_on_behalf_of)
         if caller.kind != "task" or caller is current_owner():
-            return await self._acquire_with_retries(deadline)
+            return await self._acquire_with_retries(wait)
         with acting_for(caller):  # asyncio.wait_for() of Python 3.11 awaits in a task of its own
-            return await self._acquire_with_retries(deadline)
+            return await self._acquire_with_retries(wait)
 
-    async def _acquire_with_retries(self, deadline: float) -> bool:
+    async def _acquire_with_retries(self, wait: Wait) -> bool:
         """Repeat the attempt until all locks are held or the deadline has passed."""
         pin = object()
         while True:
             before = self._group.held_before()
             try:
                 self._group.pin(pin)
-                result = await self._attempt_all(deadline)
+                result = await self._attempt_all(wait)
                 if result is AttemptResult.ACQUIRED:
                     return True
                 self._roll_back_to(before)
@@ -115,17 +116,17 @@ class MultiLock(BaseMultiLock[TaskLock]):
             if result is AttemptResult.TIMED_OUT:
                 return False
 
-    async def _attempt_all(self, deadline: float) -> AttemptResult:
+    async def _attempt_all(self, wait: Wait) -> AttemptResult:
         """Acquire the locks in order. After a failure, the caller releases those acquired."""
         try:
             for lock in self._group.in_order:
-                if not await lock.acquire(timeout=timeout_until(deadline)):
+                if not await lock.acquire(timeout=wait.next_timeout()):
                     self._group.found_busy(lock)
                     return AttemptResult.TIMED_OUT
             for lock in self._group.in_order:
                 lock.ensure_held()
         except LockLostError:
-            return AttemptResult.RETRY if now_seconds() < deadline else AttemptResult.TIMED_OUT
+            return AttemptResult.RETRY if now_seconds() < wait.deadline else AttemptResult.TIMED_OUT
         return AttemptResult.ACQUIRED
 
     def _roll_back_to(self, before: list[HeldBefore]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -15,7 +16,7 @@ import fencedlock
 import fencedlock.asyncio
 from tests.support.actors import NewActor
 from tests.support.fixture_types import Connect
-from tests.support.proxy import Proxy
+from tests.support.proxy import LOSE, Proxy
 from tests.support.servers import LockServer, RedisServer, free_port
 from tests.support.waiting import eventually
 
@@ -94,3 +95,37 @@ def test_a_caller_leaves_the_queue_for_a_connection_soon_after_its_timeout(
     refused = [error for error in errors if isinstance(error, fencedlock.BackendUnavailableError)]
     assert len(held) + len(refused) == CALLERS
     assert len(refused) > CALLERS / 2, f"the callers have queued for {seconds:.1f} s"
+
+
+@pytest.mark.parametrize("server_kind", ["postgresql18"])
+def test_a_crowd_whose_timeouts_end_together_is_told_that_the_lock_is_busy(
+    client: fencedlock.Client, wire: Any, connect: Connect, name: str
+) -> None:
+    """If each thread asked the server, most of them would not get a connection in time."""
+    distant = connect(wire.url)
+    lock = distant.RLock(name)
+    together = threading.Barrier(CALLERS)
+
+    def try_lock(_: int) -> bool:
+        together.wait()
+        return lock.acquire(timeout=3)
+
+    with client.Lock(name), ThreadPoolExecutor(CALLERS) as threads:
+        assert not lock.acquire(timeout=0.1)
+        wire.round_trip_seconds = 0.1
+        assert list(threads.map(try_lock, range(CALLERS))) == [False] * CALLERS
+
+
+@pytest.mark.parametrize("server_kind", ["valkey"])
+def test_a_multi_lock_past_its_timeout_does_not_wait_long_for_a_silent_server(
+    actor: NewActor, wire: Any, name: str
+) -> None:
+    """The first lock uses up the timeout. The second must not get the whole ``socket_timeout``."""
+    caller = actor(wire.url, socket_timeout=120, outage_timeout=120)
+    locks = [caller.make("Lock", f"{name}/{each}") for each in ("first", "second")]
+    package: Any = fencedlock if isinstance(locks[0], fencedlock.Lock) else fencedlock.asyncio
+    wire.rule = lambda request: LOSE if wire.mentions(request, b"/second") else None
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        caller.begin(package.MultiLock(locks).acquire, timeout=1e-4).result(30)
+    wire.rule = lambda request: None
+    wire.cut()
