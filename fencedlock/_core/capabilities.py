@@ -13,9 +13,6 @@ BATCH_TOKENS = 16
 It applies to backends that support :attr:`Feature.BATCHES`.
 """
 
-RECORDED_RELEASES = 16
-"""How many of a lock's latest releases Redis and PostgreSQL record. See decision 45."""
-
 
 class Feature(enum.Enum):
     """A feature that a backend does not have to implement."""

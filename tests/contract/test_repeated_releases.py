@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._core.capabilities import RECORDED_RELEASES
 from tests.support.actors import Actor, NewActor
 from tests.support.fixture_types import Connect
 from tests.support.proxy import HOLD_AND_CUT, LOSE_REPLY
@@ -48,7 +47,7 @@ def lose_next(wire: Any, fate: str) -> None:
     wire.rule = lambda request: next(fates, None) if wire.is_operation(request) else None
 
 
-@pytest.mark.parametrize("later_holders", [1, RECORDED_RELEASES - 1])
+@pytest.mark.parametrize("later_holders", [1, 40])
 @pytest.mark.parametrize("role", ROLES)
 def test_a_release_whose_response_was_lost_is_not_reported_as_a_loss(
     role: str, later_holders: int, actor: NewActor, wire: Any, client: fencedlock.Client, name: str

@@ -11,7 +11,7 @@ from importlib import resources
 from typing import Final
 from urllib.parse import unquote
 
-from fencedlock._core.capabilities import BATCH_TOKENS, RECORDED_RELEASES
+from fencedlock._core.capabilities import BATCH_TOKENS
 from fencedlock._core.checks import checked_name, encoded
 from fencedlock._core.shared_locks import LONG_HOLD_SECONDS
 
@@ -127,7 +127,6 @@ class Scripts:
         period_us = math.ceil(token_memory_seconds / 7 * 1e6)  # see lua/keys.lua
         constants = {
             "batch": BATCH_TOKENS,
-            "released_bytes": RECORDED_RELEASES * len(f"{2**53},"),
             "long_hold_us": int(LONG_HOLD_SECONDS * 1e6),
             "idle_ms": whole_ms(IDLE_SECONDS),
             "period_us": period_us,

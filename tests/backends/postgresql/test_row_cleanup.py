@@ -117,3 +117,17 @@ def test_a_busy_name_gets_new_rows_and_keeps_its_waiters(
     assert later > era
     with client.RLock(name):
         assert [info.name for info in client.locks()] == [name]
+
+
+def test_the_record_of_earlier_releases_is_trimmed(database: Database, connect: Connect) -> None:
+    lock = connect(database.url()).Lock("x")
+
+    def use(times: int) -> list[int]:
+        for _ in range(times):
+            with lock:
+                pass
+        return database.sql("SELECT cardinality(released) FROM fencedlock.releases")
+
+    assert use(40) == [16, 16]
+    database.sql("UPDATE fencedlock.releases SET at_us = at_us - 60000000")
+    assert use(16) == [16]

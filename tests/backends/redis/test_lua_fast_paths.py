@@ -582,8 +582,8 @@ def check_shared_lock(raw: Any, name: str, kind: str, old: str = "", new: str = 
     held: list[tuple[str, bytes]] = []
 
     def call(script: Any, *arguments: object) -> Any:
-        clock = "{ table.remove(ARGV, 1), table.remove(ARGV, 1) }"
-        text, outcomes = script.text.replace("call('TIME')", clock), []
+        clock = "local clock = { table.remove(ARGV, 1), table.remove(ARGV, 1) }\n"
+        text, outcomes = clock + script.text.replace("call('TIME')", "clock"), []
         text = without(text, ("YOUNG_USES = 100", "YOUNG_USES = 3"))
         given = [*divmod(now_us, 10**6), *arguments]
         general = without(text, ("if writer == '' and not uses", "if false and not uses"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
+import time
 from typing import Any
 
 import pytest
@@ -161,3 +162,16 @@ def test_tokens_of_forgotten_names_increase_despite_clock_jumps() -> None:
     with pytest.raises(AssertionError):
         for seed in range(100):
             check_tokens(seed, without_mark=True)
+
+
+def test_the_record_of_earlier_releases_is_trimmed_and_expires(
+    raw: Any, client: fencedlock.Client, name: str
+) -> None:
+    lock = client.Lock(name)
+    key = f"fencedlock:{{{name}}}:released"
+    raw.zadd(key, {"1,": time.time() - 60})
+    for _ in range(40):
+        with lock:
+            pass
+    assert [str(text).count(",") for text in raw.zrange(key, 0, -1)] == [16, 16]
+    assert 0 < raw.ttl(key) <= 30

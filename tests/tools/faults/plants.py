@@ -65,8 +65,8 @@ def later_token_as_proof() -> None:
     """A repeated release counts as done if a later token was issued, even by an empty server."""
     _rewrite(
         SCRIPTS.release,
-        "string.find(',' .. (held[5] or ''), ',' .. token .. ',', 1, true)",
-        "was.issued > tonumber(token) and was.hold_abandoned == '0'",
+        "answer(was_released()",
+        "answer(was.issued > tonumber(token) and was.hold_abandoned == '0'",
     )
 
 

@@ -29,12 +29,45 @@ BEGIN
     RETURN l;
 END $$;
 
--- Returns the column released after one more release. It keeps RECORDED_RELEASES grants, newest
--- first. Only this record lets a repeated release count as done. This function is inlined.
-CREATE OR REPLACE FUNCTION fencedlock.with_release_v1(p_released bigint[], p_grant bigint)
-RETURNS bigint[] LANGUAGE sql IMMUTABLE AS $$
-    SELECT pg_catalog.array_prepend(p_grant, p_released[1:15])
+-- Moves a full column released to the table releases, where it stays for at least 30 s. Returns an
+-- empty array.
+CREATE OR REPLACE FUNCTION fencedlock.archive_v1(p_key text, p_released bigint[])
+RETURNS bigint[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    kept_us CONSTANT bigint := 30000000;
+    now_us bigint := fencedlock.now_v1();
+    last_us bigint := (SELECT max(at_us) FROM fencedlock.releases WHERE key = p_key);
+BEGIN
+    -- The lower bound skips the deleted rows that an old snapshot keeps in the index.
+    DELETE FROM fencedlock.releases
+    WHERE key = p_key AND at_us BETWEEN last_us - kept_us AND now_us - kept_us;
+    INSERT INTO fencedlock.releases VALUES (p_key, greatest(now_us, last_us + 1), p_released);
+    RETURN '{}';
+END $$;
+
+-- Returns the column released after one more release. This function is inlined.
+CREATE OR REPLACE FUNCTION fencedlock.with_release_v1(
+    p_key text, p_released bigint[], p_grant bigint
+) RETURNS bigint[] LANGUAGE sql AS $$
+    SELECT pg_catalog.array_append(
+        CASE WHEN p_released[16] IS NULL THEN p_released
+            ELSE fencedlock.archive_v1(p_key, p_released) END,
+        p_grant
+    )
 $$;
+
+-- Returns 'repeated' if this grant was released, and otherwise 'lost'. Only this record lets a
+-- repeated release count as done; see decision 45.
+CREATE OR REPLACE FUNCTION fencedlock.missing_hold_v1(l fencedlock.locks, p_grant bigint)
+RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF p_grant = ANY (l.released) OR EXISTS (
+        SELECT FROM fencedlock.releases WHERE key = l.key AND p_grant = ANY (released)
+    ) THEN
+        RETURN 'repeated';
+    END IF;
+    RETURN 'lost';
+END $$;
 
 -- Returns the row of a lock. All its fields are NULL if there is none.
 CREATE OR REPLACE FUNCTION fencedlock.load_v1(p_key text, p_now_us bigint)
@@ -174,6 +207,7 @@ BEGIN
         );
         DELETE FROM fencedlock.holders WHERE key = l.key;
         DELETE FROM fencedlock.waiters WHERE key = l.key;
+        DELETE FROM fencedlock.releases WHERE key = l.key;
         DELETE FROM fencedlock.locks WHERE key = l.key AND era = l.era;
         IF l.token > sweep.high_water THEN
             sweep.high_water := l.token;

@@ -151,7 +151,7 @@ BEGIN
     IF p_tombstone_us = 0 AND p_successor IS NULL THEN
         UPDATE fencedlock.locks SET
             claim = NULL, abandoned = false, until_us = now_us,
-            released = fencedlock.with_release_v1(released, p_token)
+            released = fencedlock.with_release_v1(p_key, released, p_token)
         WHERE ctid = (
             SELECT ctid FROM fencedlock.locks
             WHERE ctid = (
@@ -175,7 +175,7 @@ BEGIN
         PERFORM fencedlock.save_v1(l);
     END IF;
     IF (l.claim = p_claim AND l.token = p_token) IS NOT TRUE THEN
-        reply := CASE WHEN p_token = ANY (l.released) THEN 'repeated' ELSE 'lost' END;
+        reply := fencedlock.missing_hold_v1(l, p_token);
         RETURN concat_ws(chr(9), reply, fencedlock.offer_v1(l, p_is_durable));
     END IF;
     -- A client also sends a release with a tombstone for a hold that it knows to be lost.
@@ -183,7 +183,7 @@ BEGIN
         RETURN concat_ws(chr(9), 'lost', fencedlock.free_v1(l, true, p_is_durable));
     END IF;
     IF p_successor IS NULL OR p_successor = 'kept' THEN
-        l.released := fencedlock.with_release_v1(l.released, p_token);
+        l.released := fencedlock.with_release_v1(p_key, l.released, p_token);
     END IF;
     IF p_successor IS NULL THEN
         RETURN concat_ws(chr(9), 'released', fencedlock.free_v1(l, false, p_is_durable));
@@ -224,8 +224,7 @@ BEGIN
         PERFORM fencedlock.confirm_v1() WHERE p_is_durable;  -- as in release_v1
         reply := CASE
             WHEN h.state = 'delayed' THEN 'released'
-            WHEN p_grant = ANY (l.released) THEN 'repeated'
-            ELSE 'lost'
+            ELSE fencedlock.missing_hold_v1(l, p_grant)
         END;
         RETURN concat_ws(chr(9), reply, fencedlock.offer_v1(l, p_is_durable));
     END IF;
@@ -236,7 +235,7 @@ BEGIN
         );
     END IF;
     IF NOT is_lost THEN
-        l.released := fencedlock.with_release_v1(l.released, p_grant);
+        l.released := fencedlock.with_release_v1(p_key, l.released, p_grant);
     END IF;
     l := fencedlock.record_ending_v1(l, h, is_lost);
     RETURN concat_ws(

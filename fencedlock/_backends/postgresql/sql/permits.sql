@@ -62,7 +62,7 @@ BEGIN
     END IF;
     UPDATE fencedlock.locks SET
         until_us = p_now_us, holders = holders - 1, permits = permits - 1,
-        released = fencedlock.with_release_v1(released, p_grant),
+        released = fencedlock.with_release_v1(p_key, released, p_grant),
         taken = CASE WHEN holders > 1 THEN set_bit(taken, slot, 0) ELSE '' END,
         soonest_us = CASE WHEN holders > 1 THEN soonest_us END,
         clients = CASE WHEN holders > 1 THEN clients END

@@ -96,6 +96,14 @@ CREATE TABLE IF NOT EXISTS fencedlock.waiters (
     UNIQUE (key, ticket)
 ) WITH (fillfactor = 50);
 
+-- Earlier values of the column released of the table locks; see with_release_v1.
+CREATE TABLE IF NOT EXISTS fencedlock.releases (
+    key text COLLATE "C",
+    at_us bigint,
+    released bigint[] NOT NULL,
+    PRIMARY KEY (key, at_us)
+);
+
 -- One row, with the progress of sweep_v1.
 CREATE TABLE IF NOT EXISTS fencedlock.sweeps (
     due_us bigint PRIMARY KEY,

@@ -22,7 +22,7 @@
 --              more      set if the four fields above may not be the whole state. 'q' means that
 --                        there are only waiters, none of which has sent a keepalive. 'a' means that
 --                        any of the following fields and keys may exist.
---              released  the tokens of the latest releases, newest first, each followed by a comma
+--              released  the tokens of the latest releases (see released.lua)
 --              mute      the time at which a script last failed to publish (see polling.lua)
 --              format    the version of this layout, which is 1 if the field is missing. Every
 --                        script checks it before it writes (see format.lua).
@@ -48,7 +48,6 @@ local PERIOD_US = @period_us@
 -- The tokens of two grants differ by at least this much, because a client may pass the lock on to
 -- its other threads, each of which gets its own token.
 local BATCH = @batch@
-local RELEASED_BYTES = @released_bytes@ -- the length at which the field 'released' is cut off
 
 -- The queue expires after the longest possible waiter TTL, counted from the last write. If the
 -- queue used the TTL of the last waiter that wrote, a waiter with a short TTL would make the entry

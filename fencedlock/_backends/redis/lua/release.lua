@@ -16,11 +16,12 @@ local held = call('HMGET', lock, 'owner', 'token', 'more', 'format', 'released')
 local stored_format = held[4]
 --@include format
 local ours, more = held[1] == claim and held[2] == token, held[3]
-local released = string.sub(token .. ',' .. (held[5] or ''), 1, RELEASED_BYTES)
+local released = held[5]
+--@include released
 -- The ordinary case is a fast path that defines no functions: nobody waits.
 if ours and not more and ARGV[3] == '0' then
   call('HDEL', lock, 'owner')
-  call('HSET', lock, 'released', released)
+  call('HSET', lock, 'released', with_release)
   return { ok = 'released' }
 end
 
@@ -30,7 +31,7 @@ if ours and more == 'q' and ARGV[3] == '0' then
   first = call('ZPOPMIN', queue)
   if not first[1] then -- nobody waits any more
     call('HDEL', lock, 'owner', 'more')
-    call('HSET', lock, 'released', released)
+    call('HSET', lock, 'released', with_release)
     return { ok = 'released' }
   end
   -- The ordinary hand-over is a fast path, as in acquire.lua: the next waiter has the longest
@@ -42,7 +43,7 @@ if ours and more == 'q' and ARGV[3] == '0' then
   local counts = inbox and redis.pcall('PUBSUB', 'NUMSUB', inbox)
   if (not counts or counts[2] ~= 0) and left_us > 0 and left_us <= MAX_SPAN_MS * 1000 and tonumber(span_ms) == MAX_SPAN_MS and floor + BATCH <= now_us
     and issued + BATCH <= now_us and now_us < issued - issued % PERIOD_US + PERIOD_US then
-    call('HSET', lock, 'owner', successor, 'token', now, 'holder', holder, 'beat', now .. ' ' .. ticket .. ' ' .. span_ms, 'released', released)
+    call('HSET', lock, 'owner', successor, 'token', now, 'holder', holder, 'beat', now .. ' ' .. ticket .. ' ' .. span_ms, 'released', with_release)
     if type(redis.pcall('PUBLISH', inbox, successor .. ' ' .. now .. ' 0')) == 'table' then
       call('HSET', lock, 'mute', now)
     end
@@ -74,7 +75,8 @@ if not ours then
     hand_off(was, channels)
   end
   settle(was)
-  return answer(string.find(',' .. (held[5] or ''), ',' .. token .. ',', 1, true) and 'repeated' or 'lost')
+--@include was_released
+  return answer(was_released() and 'repeated' or 'lost')
 end
 if successor then
   call('HDEL', lock, 'operation', 'count')
@@ -88,7 +90,7 @@ else
   hand_off(was, channels, first)
 end
 if not successor or successor == 'kept' then
-  call('HSET', lock, 'released', released)
+  call('HSET', lock, 'released', with_release)
 end
 settle(was)
 return answer('released')

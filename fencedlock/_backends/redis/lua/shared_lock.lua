@@ -63,11 +63,6 @@ local function with(text, offset, character)
   return string.sub(text, 1, offset) .. character .. string.sub(text, offset + 2)
 end
 
--- Returns the field 'released' after the release of this hold.
-local function with_release(token)
-  return string.sub(token .. ',' .. (released or ''), 1, RELEASED_BYTES)
-end
-
 local function note_client(owner)
   local client = string.match(owner, '^[^/-]*') .. ','
   if not string.find(clients, ',' .. client, 1, true) then
@@ -113,7 +108,8 @@ if writer == '' and not uses and at_us <= now_us and at_us >= now_us - now_us % 
       count, widest = count - 1, 0
       clients = count == 0 and ',' or clients
       call('HDEL', lock, 'held ' .. claim)
-      call('HSET', lock, 'pool', summary(), 'released', with_release(token))
+--@include released
+      call('HSET', lock, 'pool', summary(), 'released', with_release)
       return { ok = 'released' }
     end
   end
@@ -447,17 +443,19 @@ end
 --@include tombstone
 local reply, channels = is_forced and 'forced' or 'lost', ARGV[2]
 if OPERATION == 'release' then
+  local token = ARGV[2]
+--@include released
+--@include was_released
   add_tombstone(claim, tonumber(ARGV[3]))
   if is_ours and ARGV[5] then -- a lost hold keeps its permits for the lock_delay
     extend(now_us + ARGV[6] * 1000, 2 ^ 31)
   elseif is_ours then
     remove(claim, own, RELEASED)
-    call('HSET', lock, 'released', with_release(ARGV[2]))
+    call('HSET', lock, 'released', with_release)
   elseif own then
     remove(claim, own, ABANDONED)
   end
-  local is_repeated = string.find(',' .. (released or ''), ',' .. ARGV[2] .. ',', 1, true)
-  reply, channels = is_ours and 'released' or is_repeated and 'repeated' or 'lost', ARGV[4]
+  reply, channels = is_ours and 'released' or was_released() and 'repeated' or 'lost', ARGV[4]
 elseif OPERATION == 'withdraw' then
   leave_queue(claim, ARGV[4])
   add_tombstone(claim, tonumber(ARGV[2]))
