@@ -396,13 +396,13 @@ class Connections:
 
     def _open_in_background(self, until: float) -> Wire:
         """Like :meth:`_open`, but the handshake goes on after ``until``, and is not wasted."""
-        errors: list[FencedLockError] = []
+        errors: list[BaseException] = []
 
         def open_idle() -> None:
             try:
                 self._idle.append(self._open(self._known, now_seconds() + self._handshake_seconds))
-            except FencedLockError as error:
-                errors.append(error.with_traceback(None))  # The traceback refers to the list.
+            except BaseException as error:  # A connection class of the user may raise anything.
+                errors.append(error)
             self._wake_waiter_or_close()
 
         worker = run_in_background(open_idle, "fencedlock-connect")
@@ -412,7 +412,7 @@ class Connections:
         if errors:
             raise errors.pop()
         if not has_ended or now_seconds() >= until:
-            raise self._connector.connecting_error(TimeoutError("timed out"))
+            raise self._connector.unfinished_error()
         return self._take(until - now_seconds())  # Another thread has taken the connection.
 
     def open_dedicated(self, timeout_seconds: float) -> Wire:

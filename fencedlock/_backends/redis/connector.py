@@ -301,6 +301,13 @@ class Connector:
             return ours
         return self._first_connection_error(error, ours)
 
+    def unfinished_error(self) -> BackendUnavailableError:
+        """Return the error for a caller that can't wait any longer for a handshake."""
+        reason = "timed out" if self._contact.is_made else NO_REPLY
+        if self._password is not None and self._password.is_function:
+            reason += ". It is also possible that the password function has not returned in time"
+        return self._cannot_connect(reason)
+
     def _first_connection_error(self, error: Exception, ours: BackendError) -> BackendError:
         """Return what replaces the usual translation, ``ours``, if the address may be wrong."""
         if not isinstance(ours, BackendUnavailableError):

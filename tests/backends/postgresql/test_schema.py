@@ -259,6 +259,7 @@ def test_no_object_is_taken_from_the_search_path(
     )
     assert set(without_own_path) == {
         "now_v1",
+        "with_release_v1",
         "is_listening_v1",
         "mutex_v1",
         "gate_v1",

@@ -43,16 +43,17 @@ def url_of(nodes: list[RedisServer], quarantine: float | None = 0) -> str:
 
 def has_all(lock: fencedlock.RLock | fencedlock.Lock, nodes: list[RedisServer]) -> bool:
     """Return True if these servers have granted the lock, and count for its holder."""
-    for hold in list(handle_of(lock).settings.entry.holds.values()):
-        for vote in hold.claim.backend_state.votes:
-            where = vote.claim.bound.node.connector.where
-            if not vote.counts and [node for node in nodes if f":{node.port}/" in where]:
-                return False
     (claim,) = re.findall(r"owner=\S+/(\w+) ", repr(lock))
     owners = []
     for node in nodes:
         with fencedlock.connect(node.url) as alone:
             owners.append(alone.inspect("x").owner or "")
+    # This comes second, because a server still counts until its restart has been noticed.
+    for hold in list(handle_of(lock).settings.entry.holds.values()):
+        for vote in hold.claim.backend_state.votes:
+            where = vote.claim.bound.node.connector.where
+            if not vote.counts and [node for node in nodes if f":{node.port}/" in where]:
+                return False
     return all(claim in owner for owner in owners)
 
 

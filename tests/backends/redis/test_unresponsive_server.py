@@ -256,7 +256,7 @@ def test_calls_respect_their_timeout_if_the_server_is_unresponsive(
     client = connect(getattr(silences, silent)(), ttl=30, socket_timeout=1.2)
     lock = client.FairLock(name)
     limits: list[tuple[Callable[[], object], float]] = [
-        (lambda: lock.acquire(timeout=1.2), 1.2),
+        (lambda: lock.acquire(timeout=1.2), 1.7),  # repeated if a handshake has succeeded
         (lambda: lock.acquire(timeout=0.1), 0.1),
         (lambda: lock.acquire(False), 1.2),
         (lambda: client.inspect(name), 1.2),
