@@ -79,7 +79,7 @@ def at_that_time(text: str) -> str:
     """
     assert "call('TIME')" in text
     seconds, micros = divmod(NOW_US, 1_000_000)
-    text = text.replace("call('TIME')", f"{{ '{seconds}', '{micros}' }}")
+    text = text.replace("call('TIME')", f"({{ '{seconds}', '{micros}' }})")
     return WHOLE_SECONDS + text.replace("call('PTTL', ", "whole_seconds(")
 
 
@@ -270,6 +270,8 @@ def assert_equal(outcomes: list[tuple[Any, ...]], arguments: list[Any], lease_ms
         fast = f"granted {fast} {fast} {lease_ms} 0".encode()
     if isinstance(fast, Exception):
         assert type(fast) is type(general), (arguments, general)
+        if "compiling" in str(fast):
+            raise fast  # Two broken scripts would always agree.
     else:
         assert fast == general, arguments
     assert _settled(fast_left) == _settled(left)
