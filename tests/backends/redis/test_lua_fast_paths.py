@@ -549,7 +549,7 @@ def test_the_generated_states_reach_every_fast_path(twins: Twins, server: RedisS
     marked_release = without(
         RELEASE,
         ("  return { ok = 'released' }\nend\n\n--", "  return 'end'\nend\n\n--"),
-        ("'more')\n    return { ok = 'released' }", "'more')\n    return 'last'"),
+        ("    return { ok = 'released' }\n  end\n  --", "    return 'last'\n  end\n  --"),
         ("    return { ok = 'released' }\n  end\nend", "    return 'hand over'\n  end\nend"),
     )
 
