@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -104,16 +103,21 @@ def test_a_crowd_whose_timeouts_end_together_is_told_that_the_lock_is_busy(
     """If each thread asked the server, most of them would not get a connection in time."""
     distant = connect(wire.url)
     lock = distant.RLock(name)
-    together = threading.Barrier(CALLERS)
-
-    def try_lock(_: int) -> bool:
-        together.wait()
-        return lock.acquire(timeout=3)
-
-    with client.Lock(name), ThreadPoolExecutor(CALLERS) as threads:
+    with client.Lock(name), ThreadPoolExecutor(CALLERS + 2) as threads:
         assert not lock.acquire(timeout=0.1)
+        ends_at = time.monotonic() + 6
+
+        def try_lock(extra_seconds: float) -> bool:
+            return lock.acquire(timeout=max(0.1, ends_at + extra_seconds - time.monotonic()))
+
+        # Two threads wait at the server, and leave just before those that wait in the process.
+        calls = [threads.submit(try_lock, 0)]
+        eventually(lambda: calls[0].done() or client.inspect(name).waiters)
+        calls.append(threads.submit(try_lock, 0))
+        eventually(lambda: calls[0].done() or len(client.inspect(name).waiters) == 2)
         wire.round_trip_seconds = 0.1
-        assert list(threads.map(try_lock, range(CALLERS))) == [False] * CALLERS
+        calls += [threads.submit(try_lock, 0.05) for _ in range(CALLERS)]
+        assert [call.result() for call in calls] == [False] * len(calls)
 
 
 @pytest.mark.parametrize("server_kind", ["valkey"])
