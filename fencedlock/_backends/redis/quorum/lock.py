@@ -435,7 +435,7 @@ class QuorumLock:
             return response
 
         def is_enough(results: Sequence[object]) -> bool:
-            if NotOurs not in map(type, results):
+            if hold is None:
                 return majority_responded(results)
             return is_decided(results, results.count(RELEASED), ballot.majority)
 
