@@ -22,6 +22,7 @@ from tests.tools.models import (
     postgresql_lock,
     postgresql_shared_lock,
     quorum_lock,
+    redis_expiry,
     redis_lock,
 )
 from tests.tools.models.search import Model, model_of, search
@@ -30,6 +31,7 @@ STORIES = ROOT / "docs" / "model" / "stories"
 MAX_STATES = int(os.environ.get("FENCEDLOCK_MODEL_STATES", "30000"))
 MODELS: dict[str, Any] = {
     "redis": redis_lock,
+    "redis-expiry": redis_expiry,
     "etcd": etcd_lock,
     "etcd-lease": etcd_lease,
     "quorum": quorum_lock,
@@ -80,6 +82,15 @@ def test_a_full_postgresql_search_passes_with_3_contenders_and_all_faults() -> N
 @pytest.mark.timeout(600)
 def test_a_full_shared_lock_search_passes_with_3_contenders_and_all_faults() -> None:
     found = search(postgresql_shared_lock.Model(3, "", postgresql_shared_lock.FAULTS), 400_000)
+    assert found.is_complete
+    assert not found.damage, found
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("faults", ["back,crash,force", "back,crash,force,cluster"])
+def test_a_full_search_of_expiring_records_passes_with_2_names(faults: str) -> None:
+    found = search(asked_for("redis-expiry", ["--faults", faults]), 200_000)
     assert found.is_complete
     assert not found.damage, found
 
