@@ -198,15 +198,15 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         socket_timeout: How long one request waits for its response, in seconds or as a
             ``timedelta``. Defaults to 5. A request for a lock never waits longer than 30% of that
             lock's lease.
-        token_memory: How long Redis remembers the last token of an unused lock, in seconds or as a
-            ``timedelta``. Must be at least 60, and at least ``ttl`` plus ``lock_delay``. Defaults
-            to 7 days. Not supported on etcd or PostgreSQL. Use the same value in all clients.
+        token_memory: How long Redis remembers that an unused lock was abandoned, or that
+            :meth:`Client.raise_floor` has raised its tokens, in seconds or as a ``timedelta``. Must
+            be at least 60, and at least ``ttl`` plus ``lock_delay``. Defaults to 7 days. Not
+            supported on etcd or PostgreSQL. Use the same value in all clients.
 
-            Rarely used locks are forgotten sooner, except on Redis Cluster. If a lock was acquired
-            fewer than 100 times, Redis forgets its last token one hour after a normal release.
-            After Redis has forgotten a token, the next token is still higher, because new tokens
-            are based on the server's clock. If a token is ahead of that clock, for example after
-            :meth:`Client.raise_floor`, the time counts from when the clock reaches the token.
+            A lock that was released normally is forgotten after a minute, and its next token is
+            still higher. Redis Cluster forgets it after ten minutes, or after ``token_memory`` if
+            you set that. There, the next token is higher unless a clock was set back by more than
+            that time.
         min_replicas: The number of Redis replicas that must confirm each acquisition and renewal. A
             failover to one of those replicas then loses no lock. If too few replicas confirm, the
             call raises :class:`BackendUnavailableError`. Defaults to 0. Use the same value in all

@@ -324,7 +324,7 @@ class BackendSettings(NamedTuple):
     namespace: str
     socket_timeout_seconds: float
     token_memory_seconds: float | None = None
-    """How long the server remembers the last token of a free lock, or None for the default."""
+    """The ``token_memory`` setting of Redis, or None if the user has not set it."""
     ttl_seconds: float = 30.0
     min_replicas: int = 0
     """How many replicas must confirm a grant."""

@@ -121,7 +121,10 @@ class LockInfo:
     remaining: float
     """The seconds until the lease expires unless it is renewed, or 0 if the lock is free."""
     issued: int | None
-    """The highest token that the server remembers issuing for this lock, or None."""
+    """The highest token that the server remembers issuing for this lock, or None.
+
+    Redis and PostgreSQL forget a lock within minutes of its release.
+    """
     waiters: tuple[Waiter, ...]
     """The callers that are waiting for the lock, in order of arrival."""
     held_since: float | None = None

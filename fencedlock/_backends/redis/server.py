@@ -155,6 +155,7 @@ class RedisServer(ServerTime):
         connector.watch(self.connections.hang_up)
         self._on_switch: Callable[[], object] = lambda: None
         self._usual_channels = f"{not in_cluster:d} {self._channel_prefix}"
+        self._channels_after_failover = f"{3 if in_cluster else 2} {self._channel_prefix}"
         self._suspects_until = 0.0
         self._use_channels(self._usual_channels)
         self.floors: Floors = Floors()
@@ -169,7 +170,7 @@ class RedisServer(ServerTime):
         A cluster needs this while it moves a slot, because a call may then name only one key.
         """
         single = copy.copy(self)
-        single.scripts = scripts_of(self.scripts.memory_seconds, keys=1)
+        single.scripts = scripts_of(self.scripts.token_memory_seconds, keys=1)
         single.connections = connections
         return single
 
@@ -191,7 +192,7 @@ class RedisServer(ServerTime):
     def suspect_failover(self) -> None:
         """Let the scripts assume for a while that unsubscribed waiters may be reconnecting."""
         self._suspects_until = now_seconds() + FAILOVER_SECONDS
-        self._use_channels(f"2 {self._channel_prefix}")
+        self._use_channels(self._channels_after_failover)
 
     def _end_suspicion(self, now: float) -> float | None:
         """End the effect of :meth:`suspect_failover` if it is due. Otherwise return when it is."""

@@ -16,6 +16,7 @@ if was.left_ms == 0 or was.token ~= ARGV[1] then
   return answer(was.kind and 'pool' or 'lost')
 end
 was.abandoned = '1'
+retain(retention_ms(was.issued)) -- a kept lock has the short TTL
 hand_off(was, ARGV[2])
 settle(was)
 return answer('forced')

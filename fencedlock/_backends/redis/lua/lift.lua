@@ -7,7 +7,7 @@
 --@include keys
 --@include now
 --@include lease
---@include ahead_of_clock
+--@include tokens
 local held = call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'format')
 local stored_format = held[5]
 --@include format

@@ -6,8 +6,9 @@
 -- channels is the string 'alone inbox_prefix', where alone is one of these:
 --   0  Other servers forward messages to their own subscribers, as in a cluster.
 --   1  No other servers do that.
---   2  The caller has seen signs of a failover or of a moved slot, so live waiters may not have
+--   2  Like 1, but the caller has seen signs of a failover, so live waiters may not have
 --      subscribed on this server yet.
+--   3  The same in a cluster, where the cause may also be a moved slot.
 -- In a request to acquire, the space may be replaced by one of these (see polling.lua):
 --   ?  The caller wants to know whether it has to poll.
 --   !  The same, and the caller may not subscribe.
@@ -128,7 +129,7 @@ local awaited_ms
 -- after a failover, or because it polls. No waiter behind it may be served in that case.
 -- left_us, missed_us: see waiter.
 local function awaits(channels, place, ticket, left_us, missed_us, caller)
-  if not missed_us and string.sub(channels, 1, 1) == '2' then
+  if not missed_us and string.find(channels, '^[23]') then
     -- Record all missing waiters at once, so that many dead waiters delay the lock no longer than
     -- one.
     note_if_missing(channels, place, ticket)

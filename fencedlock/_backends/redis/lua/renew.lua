@@ -13,7 +13,7 @@
 --@include keys
 --@include now
 --@include lease
---@include ahead_of_clock
+--@include tokens
 local claim, token, lease_ms, operation = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[5])
 
 if now_us > tonumber(ARGV[4]) then
