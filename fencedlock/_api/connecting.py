@@ -205,8 +205,8 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
 
             A lock that was released normally is forgotten after a minute, and its next token is
             still higher. Redis Cluster forgets it after ten minutes, or after ``token_memory`` if
-            you set that. There, the next token is higher unless a clock was set back by more than
-            that time.
+            you set that to more. There, the next token is higher unless a clock was set back by
+            more than that time.
         min_replicas: The number of Redis replicas that must confirm each acquisition and renewal. A
             failover to one of those replicas then loses no lock. If too few replicas confirm, the
             call raises :class:`BackendUnavailableError`. Defaults to 0. Use the same value in all
