@@ -52,6 +52,13 @@ def tells_rising_tokens(story: Story) -> None:
     story.hold("b/0", 2.5, 4, 5, token=6)
 
 
+def tells_rising_tokens_long_after_a_loss_of_data(story: Story) -> None:
+    story.hold("a/0", 1, 2, 3, token=7)
+    story.tell(4, "run", NOTE, "killed", process="a")
+    story.fault("wipe-server", 5, 6, "*", breaks_exclusion=True)
+    story.hold("b/0", 70, 71, 72, token=6)
+
+
 def tells_reentry(story: Story) -> None:
     claim = story.acquire("a/0", 1, 2, token=7)
     story.operation(
@@ -76,6 +83,14 @@ def tells_shared_locks(story: Story) -> None:
             token, "a/0", "note", "share", token=token, grant=token, permits=1, slots=[0], limit=2
         )
         story.tell(5, "a/0", "note", "share ends", grant=token, deadline=9)
+
+
+def tells_shared_locks_long_after_a_loss_of_data(story: Story) -> None:
+    story.fault("wipe-server", 5, 6, "*", breaks_exclusion=True)
+    for at, token in ((1, 7), (70, 6)):
+        about = {"token": token, "grant": token, "permits": 1, "slots": [0], "limit": 2}
+        story.tell(at, "a/0", NOTE, "share", **about)
+        story.tell(at + 1, "a/0", NOTE, "share ends", **about, deadline=1000, lost=None)
 
 
 def tells_batches(story: Story) -> None:

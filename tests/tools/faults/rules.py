@@ -110,9 +110,12 @@ def rising_tokens(history: History, bounds: Bounds) -> Found:
     This does not hold if the server has lost its data, and all processes are dead that have held
     the lock with so high a token: nobody is left who could tell the server. Nor does it hold for
     the remaining turns of a batch whose lock the server has lost. The documentation says so.
+
+    A loss of data excuses nothing once the server's clock must have passed the lost token.
     """
     losses = [fault for fault in history.faults if fault.breaks_exclusion]
     breaking = Windows(losses)
+    ahead_seconds = _max_ahead_seconds(history, bounds)
     for holds in _by_lock(history.holds).values():
         returned = sorted(holds, key=lambda hold: hold.granted)
         highest: Hold | None = None
@@ -130,12 +133,12 @@ def rising_tokens(history: History, bounds: Bounds) -> Found:
                 hold.lock, hold.grant, highest.granted
             ):
                 continue
-            nobody_knows = all(
+            is_excusable = hold.requested - highest.granted < ahead_seconds and all(
                 history.dead_at.get(process_of(each.who), math.inf) < hold.invoked
                 for each in holds
                 if each.token >= highest.token and each.granted < hold.granted
             )
-            if not nobody_knows or not any(
+            if not is_excusable or not any(
                 fault.begun <= hold.granted and fault.healed >= highest.granted for fault in losses
             ):
                 yield f"{_said(hold)} came after {_said(highest)}"
@@ -232,8 +235,10 @@ def shared_locks(history: History, bounds: Bounds) -> Found:
     """Concurrent holds of a shared lock share no slot and are no writers. Only readers share a
     token.
 
-    The tokens of a slot, and those of writers and the readers between them, rise.
+    The tokens of a slot, and those of writers and the readers between them, rise. No fault excuses
+    a permit or a writer whose token is below one that the server's clock must have passed.
     """
+    ahead_seconds = _max_ahead_seconds(history, bounds)
     breaking = Windows(fault for fault in history.faults if fault.breaks_exclusion)
 
     def is_excused(earlier: Event, later: Event) -> bool:
@@ -270,7 +275,10 @@ def shared_locks(history: History, bounds: Bounds) -> Found:
             for slot in new["slots"] or [None]:
                 before = latest.get((event.lock, slot))
                 latest[event.lock, slot] = event
-                if before is None or is_excused(before, event):
+                if before is None:
+                    continue
+                follows_clock = new["permits"] != 0 and event.at - before.at > ahead_seconds
+                if not follows_clock and is_excused(before, event):
                     continue
                 are_readers = before.data["permits"] == new["permits"] == 0
                 if new["token"] < before.data["token"] + (not are_readers):
@@ -514,12 +522,12 @@ def write_order(history: History, bounds: Bounds) -> Found:
 
 def read_modify_write(history: History, bounds: Bounds) -> Found:
     """Each accepted read-modify-write has read the value that the one before it wrote."""
-    for (store, lock), chain in _chains(history).items():
-        unknown = {
-            write.given["value"]
-            for write in _writes(history)
-            if (write.given["store"], write.lock, write.outcome) == (store, lock, UNKNOWN)
-        }
+    unconfirmed: dict[tuple[str, str], set[str]] = defaultdict(set)
+    for write in _writes(history):
+        if write.outcome == UNKNOWN:
+            unconfirmed[write.given["store"], write.lock].add(write.given["value"])
+    for register, chain in _chains(history).items():
+        unknown = unconfirmed[register]
         left = len(unknown)
         version, value = 0, ""
         for write in chain:
@@ -819,6 +827,13 @@ class Windows:
     def meet(self, begun: float, ended: float) -> bool:
         place = bisect.bisect_right(self._begun, ended) - 1
         return place >= 0 and self._healed[place] >= begun
+
+
+def _max_ahead_seconds(history: History, bounds: Bounds) -> float:
+    """Return how long after a grant a server without any data may still issue a lower token."""
+    if any(fault.name == "raise-floor" for fault in history.faults):
+        return math.inf
+    return bounds.settle_seconds + bounds.clock_step_seconds  # A step may go either way.
 
 
 def _reviving(history: History) -> Windows:
