@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.databases import DatabaseServer
+from tests.tools.faults.new_names import idle_seconds_for
 from tests.tools.faults.run import Report, Run, prepared_stores, why_not
 from tests.tools.faults.targets import TARGETS
 
@@ -53,6 +54,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
                 plant=plant,
                 shared_locks=shared_locks,
                 slow_links=slow_links,
+                idle_seconds=idle_seconds_for(seconds),
             )
             if model:
                 run.compare_with_model()

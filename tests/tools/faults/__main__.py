@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.databases import PostgreSQLServer
-from tests.tools.faults import crowds
+from tests.tools.faults import crowds, new_names
 from tests.tools.faults.nemeses import Nemesis
 from tests.tools.faults.plants import PLANTS
 from tests.tools.faults.report import write_table
@@ -87,6 +87,11 @@ def main() -> int:
         action="store_true",
         help="make one run with round trips of 30 to 300 ms, forced releases and any --nemeses",
     )
+    parser.add_argument(
+        "--idle-seconds",
+        type=float,
+        help="how long a released record lives (default: a tenth of the run, from 1 to 60)",
+    )
     options = parser.parse_args()
     if options.slow_links and options.target.startswith(("sentinel", "cluster", "deployments")):
         parser.error("--slow-links does not work with Sentinel and Cluster, which bypass the links")
@@ -109,11 +114,13 @@ def main() -> int:
                     threads=options.threads,
                     shared_locks=shared_locks,
                     slow_links=options.slow_links,
+                    idle_seconds=options.idle_seconds or new_names.idle_seconds_for(seconds),
                 )
                 if options.model:
                     run.compare_with_model()
                 report = run.last(seconds)
                 print(report.line(), flush=True)
+                print(f"  new names: {report.new_names.line()}", flush=True)
                 if report.slow_links is not None:
                     print(f"  slow links: {report.slow_links.line()}", flush=True)
                 for violation in report.violations:

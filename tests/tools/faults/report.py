@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.tools.faults.run import Report
 
 _HEADINGS = (
-    *("Target", "Locks", "Nemeses", "Faults", "Grants"),
+    *("Target", "Locks", "Nemeses", "Faults", "Grants", "New names", "Grants after forgetting"),
     *("Violations", "Excused overlaps", "Longest stall"),
 )
 
@@ -28,6 +28,8 @@ def _row(report: Report) -> list[str]:
         nemeses[0] if len(nemeses) == 1 else str(len(nemeses)),
         f"{report.faults:,}",
         f"{report.grants:,}",
+        f"{report.new_names.names:,}",
+        f"{report.new_names.after_forgetting:,}",
         str(len(report.violations)),
         str(report.overlaps),
         f"{report.longest_stall_seconds:.1f} s",

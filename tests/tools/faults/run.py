@@ -23,9 +23,10 @@ from typing import IO, Any
 import psutil
 
 import fencedlock
+from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._platform.clock import now_seconds
 from tests.support.waiting import eventually
-from tests.tools.faults import hosts
+from tests.tools.faults import hosts, new_names
 from tests.tools.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.tools.faults.hosts import Host
 from tests.tools.faults.nemeses import Nemesis
@@ -34,7 +35,7 @@ from tests.tools.faults.registers import REGISTERS
 from tests.tools.faults.replay import Replay
 from tests.tools.faults.rules import overlaps, stalls, violations
 from tests.tools.faults.shared_locks import NAMES as SHARED_LOCKS
-from tests.tools.faults.shared_locks import probe
+from tests.tools.faults.shared_locks import PREFIXES, probe
 from tests.tools.faults.slow_links import (
     LEASE_SECONDS,
     PERIOD_SECONDS,
@@ -54,6 +55,8 @@ from tests.tools.faults.worker import Settings, inspect
 SLOTS = 3
 LOCKS = ("fair", "mixed")
 POLL_SECONDS = 0.05
+PROBED_WINDOWS = 10
+"""The new names of this many last windows are probed after the run."""
 
 
 @dataclass
@@ -75,6 +78,7 @@ class Report:
     documented, may cause this.
     """
     longest_stall_seconds: float
+    new_names: new_names.Usage
     violations: list[Violation] = field(default_factory=list)
     folder: str = ""
     passed: int = 0
@@ -203,6 +207,7 @@ class Run:
         threads: int = 2,
         shared_locks: bool = False,
         slow_links: bool = False,
+        idle_seconds: float = new_names.MAX_IDLE_SECONDS,
     ) -> None:
         self.target = target
         self.nemeses = nemeses
@@ -213,7 +218,8 @@ class Run:
         self.threads = threads
         self.shared_locks = shared_locks
         self.names: tuple[str, ...] = SHARED_LOCKS if shared_locks else LOCKS
-        """The names that the contenders use."""
+        """The names that the contenders use all the time."""
+        self.schedule = new_names.Schedule(PREFIXES if shared_locks else LOCKS, idle_seconds)
         self.slow_links = slow_links
         if slow_links:
             target.use_ample_lease(LEASE_SECONDS, SOCKET_TIMEOUT_SECONDS)
@@ -273,8 +279,9 @@ class Run:
         self._open.callback(self.target.stop)
         self.target.start()
         self.stores = self.stores | self.target.prepared_stores()
-        if self.plant and isinstance(self.target, PostgreSQLTarget):
-            self.target.install(PLANTS[self.plant].ddl())
+        if isinstance(self.target, PostgreSQLTarget):
+            ddl = PLANTS[self.plant].ddl() if self.plant else DDL
+            self.target.install(new_names.shortened_ddl(ddl, self.schedule.idle_seconds))
         if self.replay is not None:
             self._open.enter_context(self.replay)
         network = Network()
@@ -302,6 +309,8 @@ class Run:
                 plant=self.plant,
                 shared_locks=self.shared_locks,
                 slow_links=self.slow_links,
+                idle_seconds=self.schedule.idle_seconds,
+                shortens_records=self.replay is None,  # It knows only the unchanged scripts.
             )
             slot = Slot(f"p{number}", settings, links, self.folder / f"p{number}.log", host)
             self._open.callback(slot.close)
@@ -383,7 +392,7 @@ class Run:
         """Look at the locks again and again, over a network that no nemesis breaks."""
         with self._connect() as client:
             while not self._ending.wait(POLL_SECONDS):
-                for lock in LOCKS:
+                for lock in (*LOCKS, *self.schedule.names_from(now_seconds(), 2)):
                     inspect(self._recorder, "witness/0", client, lock)
 
     def _connect(self) -> fencedlock.Client:
@@ -402,6 +411,8 @@ class Run:
         doomed = self.slots[self.seed % SLOTS]
         self._recorder.write("run", NOTE, "killed", process=doomed.process)
         doomed.kill()
+        since = now_seconds() - PROBED_WINDOWS * new_names.WINDOW_SECONDS
+        names = [*self.names, *self.schedule.names_from(since, PROBED_WINDOWS + 1)]
         for slot in self.slots:
             slot.stop()
         exit_seconds = 3 * bounds.settle_seconds + 30  # a busy machine slows down Python's exit
@@ -411,7 +422,7 @@ class Run:
                 self._recorder.write(slot.process, NOTE, "unexpected", text=wrong)
         healed_at = now_seconds()
         with self._connect() as client:
-            for name in self.names:
+            for name in names:
                 try:
                     wrong = self._why_unrecovered(client, name, healed_at)
                 except fencedlock.FencedLockError as error:  # A bug in the server affects probes.
@@ -461,6 +472,7 @@ class Run:
             longest_stall_seconds=max(
                 (ended - begun for begun, ended, _ in stalls(history)), default=0.0
             ),
+            new_names=new_names.usage(history),
             violations=violations(history, self.target.bounds) + self._impossible(),
             folder=str(self.folder),
             shared_locks=self.shared_locks,

@@ -33,6 +33,8 @@ ELECTION = "leader"
 MULTI = "multi"
 PARTS = tuple(f"{MULTI}/{number}" for number in range(5))
 NAMES = (SEMAPHORE, RWLOCK, ELECTION, *PARTS)
+PREFIXES = (SEMAPHORE, RWLOCK)
+"""The prefixes of new names."""
 
 LIMITS = (3, 3, 3, 5)
 """The contenders disagree about the limit, as they do during a deploy."""
@@ -47,17 +49,22 @@ class Choice(NamedTuple):
     """The RWLock whose writer will become a reader, or None."""
 
 
-def choose(client: fencedlock.Client, rng: random.Random, *, for_task: bool) -> Choice:
-    """Return one of the things that a contender may hold."""
+def choose(
+    client: fencedlock.Client, rng: random.Random, new_name: str = "", *, for_task: bool
+) -> Choice:
+    """Return one of the things that a contender may hold, with the new name if one is given."""
     package: Any = fencedlock.asyncio if for_task else fencedlock
     limit = rng.choice(LIMITS)
-    semaphore = package.Semaphore(SEMAPHORE, limit, client=client)
-    rw = package.RWLock(RWLOCK, client=client)
+    semaphore = package.Semaphore(new_name or SEMAPHORE, limit, client=client)
+    rw = package.RWLock(new_name or RWLOCK, client=client)
     election = package.Election(ELECTION, client=client)
     term = election.campaign() if for_task else fencedlock.Term(spec_of(election), "")
-    handle = rng.choice(
-        [*map(semaphore.permit, (1, 1, 1, 2, limit)), rw.read, rw.read, rw.write, term]
-    )
+    permits = [semaphore.permit(count) for count in (1, 1, 1, 2, limit)]
+    sides = [rw.read, rw.read, rw.write]
+    if new_name:
+        handle = rng.choice(permits if new_name.startswith(SEMAPHORE) else sides)
+    else:
+        handle = rng.choice([*permits, *sides, term])
     downgrades = handle is rw.write and rng.random() < 0.5
     return Choice(handle, limit, rw if downgrades else None)
 
@@ -85,9 +92,9 @@ class Together:
 
 def probe(client: fencedlock.Client, name: str) -> BlockingLock:
     """Return a handle that can be acquired only if nobody holds anything of this name."""
-    if name == SEMAPHORE:
+    if name.startswith(SEMAPHORE):
         return client.Semaphore(name, max(LIMITS)).permit(max(LIMITS))
-    return client.RWLock(name).write if name == RWLOCK else client.FairLock(name)
+    return client.RWLock(name).write if name.startswith(RWLOCK) else client.FairLock(name)
 
 
 def record(hold: Hold, limit: int, note: Callable[..., None], think: Callable[[], None]) -> None:

@@ -101,7 +101,8 @@ class Story:
         who: str = "witness/0",
         **said: Any,
     ) -> None:
-        got = {"owner": owner, "token": 1, "count": 1, "remaining": 1000.0, "queue": [], **said}
+        usual = {"token": 1, "count": 1, "remaining": 1000.0, "queue": [], "has_record": True}
+        got = {"owner": owner, **usual, **said}
         self.operation(who, "inspect", begun, ended, {}, OK, got, lock)
 
     def write(

@@ -132,10 +132,10 @@ class LockOfTask:
         granted: bool = self._task.do(acquire)
         return granted
 
-    def release(self) -> bool:
+    def release(self, *, keep: float = 0.0) -> bool:
         """Release once. Return False if the release had no answer and goes on in the background."""
         before = unanswered[self.name]
-        self._task.do(lambda: self._lock.release())
+        self._task.do(lambda: self._lock.release(keep=keep))
         return unanswered[self.name] == before
 
     def renew(self, ttl: float | None = None) -> None:

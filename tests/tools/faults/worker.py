@@ -41,7 +41,7 @@ from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.detaching import detached_by
 from tests.support.forks import fork_in_c
-from tests.tools.faults import crowds, plants, shared_locks, slow_links
+from tests.tools.faults import crowds, new_names, plants, shared_locks, slow_links
 from tests.tools.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.tools.faults.registers import (
     LOCK_DATABASE,
@@ -61,6 +61,10 @@ USED_FRACTION = 0.3
 """How often it tries a secret once more that was used."""
 EARLY_RELEASE_FRACTION = 0.5
 """How often it gives up a shared lock before its checked transaction commits."""
+WINDOW_FRACTION = 0.5
+"""How often it wants the name of a window. Some names then have one user, and most have several."""
+KEEP_FRACTION = 0.1
+"""How often it releases a new name with ``keep``."""
 MAX_CHILD_LEASES = 8
 MAX_END_SECONDS = 5
 _local = threading.local()
@@ -111,6 +115,15 @@ class Settings:
     plant: str = ""
     shared_locks: bool = False
     slow_links: bool = False
+    idle_seconds: float = new_names.MAX_IDLE_SECONDS
+    """The life of a released record that the schedule of new names expects."""
+    shortens_records: bool = False
+    """True if the worker makes its Redis scripts use that life."""
+
+    @property
+    def schedule(self) -> new_names.Schedule:
+        prefixes = shared_locks.PREFIXES if self.shared_locks else self.locks
+        return new_names.Schedule(prefixes, self.idle_seconds)
 
 
 class NoAnswer(logging.Handler):
@@ -164,6 +177,10 @@ class Worker:
                 kwargs={"task": Task(loop.loop)},
             )
             for number in range(self.settings.tasks)
+        ]
+        threads += [
+            threading.Thread(target=self.use_new_names, args=("new", None)),
+            threading.Thread(target=self.use_new_names, args=("new-task", Task(loop.loop))),
         ]
         if self.settings.slow_links:
             note = partial(self.recorder.write, self.settings.process, NOTE)
@@ -295,6 +312,16 @@ class Worker:
         except BaseException:
             self.recorder.write(who, NOTE, "unexpected", text=traceback.format_exc())
 
+    def use_new_names(self, role: str, task: Task | None) -> None:
+        """Take the locks of the schedule until told to stop, by a task if one is given."""
+        who = f"{self.settings.process}/{role}"
+        try:
+            contender = Contender(self, who, task=task)
+            while not self.stopping.is_set():
+                contender.visit_new_name(now_seconds())
+        except BaseException:
+            self.recorder.write(who, NOTE, "unexpected", text=traceback.format_exc())
+
     def keep(self, name: str, task: Task | None) -> None:
         """Hold this lock almost all the time, while the other contenders wait for other locks."""
         who = f"{self.settings.process}/{name}"
@@ -392,6 +419,7 @@ class Contender:
         self.lease_seconds = worker.settings.lease_seconds
         on_quorum = worker.settings.url.startswith("redis+quorum")
         self.detach_fraction = 0.0 if on_quorum else DETACH_FRACTION
+        self.keep_fraction = 0.0 if on_quorum else KEEP_FRACTION
         self.random = random.Random(f"{worker.settings.seed} {who}")
         self.registers = {
             name: REGISTERS[name](how) for name, how in worker.settings.stores.items()
@@ -455,6 +483,29 @@ class Contender:
             lock = self.locks[-1] if self._hurries() else self.random.choice(self.locks)
             if not self.acquire(lock):
                 return
+        self.use(lock)
+
+    def visit_new_name(self, shared_seconds: float) -> None:
+        """Wait for the next window of the schedule, and perhaps visit its name.
+
+        ``shared_seconds`` is the current time by a clock that all processes share.
+        """
+        # The extra millisecond puts the next call in the next window, whatever the rounding.
+        time.sleep(-shared_seconds % new_names.WINDOW_SECONDS + 0.001)
+        if self.random.random() >= WINDOW_FRACTION:
+            return
+        name = self.worker.settings.schedule.name_at(shared_seconds + new_names.WINDOW_SECONDS)
+        # Some requests race for the missing record, and others find a record that was released.
+        self.think(self.random.choice([0, 0.03]))
+        if self.worker.settings.shared_locks:
+            self.visit_shared_lock(name)
+            return
+        lock = self._lock(name)
+        if self.acquire(lock):
+            self.use(lock)
+
+    def use(self, lock: AnyLock) -> None:
+        """Live with a held lock for a while, and give it back."""
         try:
             self.live(lock)
         except fencedlock.LockLostError:
@@ -629,10 +680,14 @@ class Contender:
         depth = hold.depth - 1
         what: str = "unnest" if depth else "release"
         given: dict[str, Any] = {"depth": depth} if depth else {"claim": hold.claim_id}
+        release = lock.release
+        if not depth and new_names.is_new(lock.name) and self.random.random() < self.keep_fraction:
+            given["keep"] = self.random.uniform(0.01, 0.2)
+            release = partial(lock.release, keep=given["keep"])
         self.write(INVOKE, what, lock, **given, deadline=hold.deadline)
         _local.answered = True
         try:
-            if self.interruptible(lock.release) is False:
+            if self.interruptible(release) is False:
                 _local.answered = False
         except fencedlock.LockLostError:
             self.write(FAIL, what, lock, lost=True)
@@ -660,10 +715,12 @@ class Contender:
 
     # --- permits, readers, writers and terms
 
-    def visit_shared_lock(self) -> None:
+    def visit_shared_lock(self, new_name: str = "") -> None:
         """Try to take a shared lock, keep it for a while, and give it back."""
         for_task = self._task is not None
-        handle, limit, rw = shared_locks.choose(self.worker.client, self.random, for_task=for_task)
+        handle, limit, rw = shared_locks.choose(
+            self.worker.client, self.random, new_name, for_task=for_task
+        )
         if not self.take(handle):
             return
         brief = [0.003] * (3 if self.worker.settings.slow_links else 50)
@@ -785,7 +842,8 @@ class Contender:
             with contextlib.suppress(FileNotFoundError):  # somebody else was faster
                 file.rename(mine)
                 secret, name = mine.read_text(), file.name.partition(" ")[0]
-                (lock,) = (lock for lock in self.locks if lock.name == name)
+                lock = next((each for each in self.locks if each.name == name), None)
+                lock = self._lock(name) if lock is None else lock
                 self._used.append((lock, secret))
                 return lock if self.attach(lock, secret) else None
         if self._used and self.random.random() < USED_FRACTION:
@@ -890,6 +948,7 @@ def inspect(recorder: Recorder, who: str, client: fencedlock.Client, name: str) 
         "token": info.token,
         "count": info.count,
         "remaining": info.remaining,
+        "has_record": info.issued is not None or info.kind != "lock",
     }
     recorder.write(
         who, OK, "inspect", name, **said, queue=[waiter.owner for waiter in info.waiters]
@@ -905,6 +964,8 @@ def main() -> None:
     logging.getLogger("fencedlock").addHandler(NoAnswer())
     logging.getLogger("fencedlock").propagate = False
     made = Settings(**settings)
+    if made.shortens_records:
+        new_names.shorten_on_redis(made.idle_seconds)
     plants.plant(made.plant)
     if crowds.VARIABLE in os.environ:
         crowds.lower_thresholds()

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.tools.faults import crowds
+from tests.tools.faults import crowds, new_names
 from tests.tools.faults.history import Event
 from tests.tools.simulation.nemeses import drawn
 from tests.tools.simulation.run import Report, simulate, simulated
@@ -43,6 +43,10 @@ def main() -> int:
     system.compares = options.model and not options.shared_locks
     system.threads = options.threads
     system.shared_locks = options.shared_locks
+    # The planted bugs are in the use of busy locks, and the tests know the seeds that show them.
+    system.has_new_names = not options.plant
+    if system.has_new_names:
+        new_names.shorten_on_redis(new_names.MIN_IDLE_SECONDS)
     if options.plant:
         if options.plant not in system.plants:
             print(f"there is no bug {options.plant!r}: choose from {', '.join(system.plants)}")
@@ -53,6 +57,8 @@ def main() -> int:
     begun, holds, failed = time.monotonic(), 0, 0
     runs = 0
     passed = 0
+    names = 0
+    after_forgetting = 0
     gc.freeze()
     gc.set_threshold(50_000, 50, 100)  # a run makes much garbage, of which little is in cycles
     with simulated(system):
@@ -61,6 +67,8 @@ def main() -> int:
             report = simulate(system, seed, nemeses, seconds)
             runs, holds = runs + 1, holds + report.grants
             passed += report.passed
+            names += report.new_names.names
+            after_forgetting += report.new_names.after_forgetting
             if options.digests:
                 print(seed, digest_of(report.events), flush=True)
             if options.history:
@@ -72,7 +80,8 @@ def main() -> int:
                     break
     took = time.monotonic() - begun
     print(
-        f"{runs} runs, {holds} holds, {passed} passed on, {failed} runs with violations, "
+        f"{runs} runs, {holds} holds, {passed} passed on, {names} new names, "
+        f"{after_forgetting} grants after the record was gone, {failed} runs with violations, "
         f"{took:.0f} s"
     )
     return int(failed > 0)

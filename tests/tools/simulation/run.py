@@ -22,7 +22,7 @@ from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.callbacks import Callbacks
 from fencedlock._runtime.client_state import all_states
 from fencedlock.fencing._checks import stale_token
-from tests.tools.faults import plants, registers, shared_locks, worker
+from tests.tools.faults import new_names, plants, registers, shared_locks, worker
 from tests.tools.faults.history import NOTE, Event, History, Violation
 from tests.tools.faults.rules import overlaps, violations
 from tests.tools.simulation import primitives
@@ -54,6 +54,7 @@ class Report:
     passed: int
     """The number of grants that one thread has handed to another."""
     overlaps: int
+    new_names: new_names.Usage
     violations: list[Violation] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
 
@@ -171,6 +172,7 @@ class Contenders:
             shared_locks=run.system.shared_locks,
             locks=LOCKS,
             stores={"store": run},
+            idle_seconds=new_names.MIN_IDLE_SECONDS,
         )
         self.secrets = run.secrets
         self.stopping = self
@@ -185,6 +187,9 @@ class Contenders:
         for number in range(self.settings.threads):
             who = f"{self.process.name}/{number}"
             self.process.start(partial(self._contend, who), who)
+        if self._run.system.has_new_names:
+            who = f"{self.process.name}/new"
+            self.process.start(partial(self._use_new_names, who), who)
 
     def begin_as_child(self, parent: Client) -> None:
         """Contend for a while, with what a fork has left of the parent's client."""
@@ -213,6 +218,11 @@ class Contenders:
         contender = worker.Contender(self, who)  # type: ignore[arg-type]
         while not self.is_stopping:
             contender.visit()
+
+    def _use_new_names(self, who: str) -> None:
+        contender = worker.Contender(self, who)  # type: ignore[arg-type]
+        while not self.is_stopping:
+            contender.visit_new_name(here().now)
 
 
 class Run:
@@ -298,7 +308,9 @@ class Run:
         recorder: Any = Recorder(self.events, witness)
         while True:
             primitives.sleep(POLL_FRACTION * self.lease_seconds)
-            for lock in LOCKS:
+            schedule = self.slots[0].settings.schedule
+            upcoming = schedule.names_from(self.world.now, 3) if self.system.has_new_names else []
+            for lock in (*LOCKS, *upcoming):
                 worker.inspect(recorder, "witness/0", client, lock)
 
     def kill(self, slot: int) -> None:
@@ -426,6 +438,7 @@ class Run:
             history.grants,
             history.passed,
             sum(excused for _, _, excused in overlaps(history)),
+            new_names.usage(history),
             violations(history, self.system.bounds)
             + [Violation("the model can't do this", text) for text in impossible],
             self.events,

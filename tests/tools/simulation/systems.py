@@ -27,6 +27,8 @@ class System(Protocol):
     nemeses: Mapping[str, SimulatedNemesis]
     threads: int = 2
     shared_locks: bool = False
+    has_new_names: bool = False
+    """True if one more thread of each process uses new names."""
     plants: Mapping[str, Plant]
     """The bugs that can be planted into the library."""
     compares: bool

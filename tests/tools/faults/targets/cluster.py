@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import redis
 from redis.crc import key_slot
 
+from fencedlock._platform.clock import now_seconds
 from tests.support.servers import form_cluster, moving_slot, replicate_in_cluster, wait_for
 from tests.tools.faults.nemeses import EVERYBODY, Deed, Nemesis
 from tests.tools.faults.targets.redis import Server, servers_in
@@ -37,12 +38,16 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
 
 
 def move_slot(run: Run, rng: random.Random) -> Deed:
-    """The slot of a lock moves to another master: first its keys, and the slot itself later."""
+    """The slot of a lock moves to another master: first its keys, and the slot itself later.
+
+    Half of the time, the lock is a new name that is about to be used.
+    """
     target = _target(run)
-    slot = _slot_of(rng.choice(run.names))
     with run.server_mutex:
         yield EVERYBODY
         target.settle()
+        upcoming = run.schedule.name_at(now_seconds() + rng.uniform(0.1, 0.5))
+        slot = _slot_of(rng.choice([upcoming, rng.choice(run.names)]))
         source = target.master_of(slot)
         to = rng.choice([node for node in target.masters() if node is not source])
         with moving_slot(slot, source, to):
