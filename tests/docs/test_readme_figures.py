@@ -27,7 +27,7 @@ def cell(table: str, row: str, column: str) -> str:
 @pytest.mark.parametrize(
     ("label", "column", "unit"),
     [
-        ("Acquire and release a free lock that is reused", "Free lock, µs", " µs"),
+        ("The same with a lock that is reused", "Free lock, µs", " µs"),
         ("Acquisitions per second, 2 processes", "Per second, 2 processes", ""),
         ("Acquisitions per second, 32 processes", "Per second, 32 processes", ""),
         ("Longest wait, 8 processes", "Longest wait, 8 processes, ms", " ms"),
@@ -40,10 +40,15 @@ def test_the_comparison_table_matches_the_benchmarks(label: str, column: str, un
 
 def test_the_figures_for_new_names_match_the_benchmarks() -> None:
     rows = [row.removeprefix("Redis: ") for row in COMPARED]
-    cells = [f"{float(cell('names', row, 'µs')):.0f} µs" for row in rows]
-    assert f"| The same with a new name each time | {' | '.join(cells)} |" in readme()
-    for table, words in (("names", "times as long"), ("names-cpu", "times the CPU time")):
-        assert f"{cell(table, rows[0], 'x redis-py Lock').split()[0]} {words}" in readme()
+    cells = [f"{cell('new-names', row, 'µs')} µs" for row in rows]
+    assert f"| Acquire and release a lock with a new name | {' | '.join(cells)} |" in readme()
+    threads, tasks = (
+        cell("new-names", row, "CPU of both, x redis-py").split()[0]
+        for row in ("fencedlock RLock", "fencedlock.asyncio RLock")
+    )
+    assert f"{threads} times the CPU time of redis-py's lock, or {tasks} times with" in readme()
+    ours, theirs, _ = (cell("new-names", row, "server's CPU, µs") for row in rows)
+    assert f"the server {ours} µs with fencedlock, and {theirs} µs with redis-py" in readme()
 
 
 def test_the_etcd_figures_match_the_benchmarks() -> None:

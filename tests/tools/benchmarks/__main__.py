@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import argparse
 import compileall
-import os
-import platform
-import shlex
-import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 import fencedlock
-from tests.support.etcd_servers import EtcdServer, any_etcd, find_etcd
+from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.servers import RedisServer, any_redis_server, find_redis_server
 from tests.tools.benchmarks import (
     crowds,
@@ -51,47 +45,8 @@ from tests.tools.benchmarks.contestants import (
     SEMAPHORES,
     WIRE,
 )
+from tests.tools.benchmarks.runs import PACKAGES, describe_run, found
 from tests.tools.benchmarks.tables import Table
-
-_PACKAGES = {
-    "python-redis-lock": "python-redis-lock",
-    "redis-py Lock": "redis",
-    "pottery Redlock": "pottery",
-    "py-redis-semaphore": "py-redis-semaphore",
-    "redis-fifo-lock": "redis-fifo-lock",
-    "fencekit": "fencekit",
-}
-"""Maps each peer to the package that it comes from."""
-
-
-def describe_run(*, with_postgresql: bool) -> str:
-    """Return the command that repeats this run, and the versions that it was made with."""
-    programs = [find_redis_server(any_redis_server()), find_etcd(any_etcd())]
-    distributions = ["hiredis", *_PACKAGES.values(), "grpcio"]
-    if with_postgresql:
-        programs += postgresql.programs()
-        distributions.append("psycopg")
-    servers = [
-        subprocess.run(
-            [each, "--version"], capture_output=True, text=True, check=True
-        ).stdout.splitlines()[0]
-        for each in programs
-    ]
-    packages = [f"{name} {version(name)}" for name in distributions if found(name)]
-    command = shlex.join(["python", "-m", "tests.tools.benchmarks", *sys.argv[1:]])
-    python = f"Python {platform.python_version()}"
-    return (
-        f"``{command}``\n\n"
-        f"{'; '.join([python, f'{os.cpu_count()} CPUs', platform.system(), *servers, *packages])}\n"
-    )
-
-
-def found(distribution: str) -> bool:
-    try:
-        version(distribution)
-    except PackageNotFoundError:
-        return False
-    return True
 
 
 class Report:
@@ -101,7 +56,8 @@ class Report:
         self.folder = folder
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / "run.txt").write_text(describe_run(with_postgresql=with_postgresql))
+            command = ["python", "-m", "tests.tools.benchmarks", *sys.argv[1:]]
+            (folder / "run.txt").write_text(describe_run(command, with_postgresql=with_postgresql))
 
     def add(self, table: Table) -> None:
         table.show()
@@ -131,14 +87,6 @@ def on_redis_uncontended(server: RedisServer, report: Report, rounds: int, secon
     report.add(uncontended.table("nested", "acquire and release while holding", times, [PLAIN]))
     times = uncontended.measure(server, uncontended.held, [FAIR, PLAIN, PEER, REDIS_PY], rounds)
     report.add(uncontended.table("held", "one try at a held lock", times, [REDIS_PY]))
-
-
-def on_redis_names(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
-    times = uncontended.measure_new_names(server, rounds, time.perf_counter)
-    report.add(uncontended.table("names", "a new lock object and name", times, [REDIS_PY]))
-    times = uncontended.measure_new_names(server, rounds, time.process_time)
-    title = "client's CPU time for a new lock object and name"
-    report.add(uncontended.table("names-cpu", title, times, [REDIS_PY]))
 
 
 def on_redis_handoff(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
@@ -197,7 +145,7 @@ def on_redis_start(server: RedisServer, report: Report, rounds: int, seconds: fl
 
 
 def on_redis_tasks(server: RedisServer, report: Report, rounds: int, seconds: float) -> None:
-    fifo = [tasks.FIFO] if found(_PACKAGES[tasks.FIFO]) else []
+    fifo = [tasks.FIFO] if found(PACKAGES[tasks.FIFO]) else []
     theirs = [tasks.REDIS_ASYNCIO, *fifo]
     free = [tasks.FAIR, tasks.PLAIN, tasks.HANDLE, *theirs, tasks.WIRE]
     times = tasks.measure_free(server, free, rounds)
@@ -324,7 +272,7 @@ def on_etcd_service(folder: Path, report: Report, rounds: int, seconds: float) -
 
 def peers() -> list[str]:
     """Return the names of the peers that are installed."""
-    missing = [label for label, distribution in _PACKAGES.items() if not found(distribution)]
+    missing = [label for label, distribution in PACKAGES.items() if not found(distribution)]
     if missing:
         print(f"not installed, so not compared: {', '.join(missing)}\n")
     return [label for label in PEERS if label not in missing]
@@ -333,7 +281,6 @@ def peers() -> list[str]:
 PARTS: dict[str, Callable[[Path, Report, int, float], None]] = {
     "overview": on_all_servers,
     "uncontended": with_redis(on_redis_uncontended),
-    "names": with_redis(on_redis_names),
     "handoff": with_redis(on_redis_handoff),
     "threads": with_redis(on_redis_threads),
     "holds": with_redis(on_redis_holds),

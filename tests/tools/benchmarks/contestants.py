@@ -12,7 +12,6 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -68,16 +67,6 @@ def python_redis_lock(port: int, name: str) -> Lock:
     """BLPOP on a list wakes its waiters. The first one that asks gets the lock."""
     lock = redis_lock.Lock(_client(port), name, expire=LEASE_SECONDS)
     return Lock(lock.acquire, lock.release, partial(lock.acquire, blocking=False))
-
-
-def by_name(port: int) -> dict[str, Callable[[str], AbstractContextManager[object]]]:
-    """Return for each library a function that makes a lock object on an existing client."""
-    fencedlock.configure(f"redis://127.0.0.1:{port}", ttl=LEASE_SECONDS)
-    return {
-        PLAIN: fencedlock.RLock,
-        REDIS_PY: partial(_client(port).lock, timeout=LEASE_SECONDS),
-        PEER: partial(redis_lock.Lock, _client(port), expire=LEASE_SECONDS),
-    }
 
 
 def pottery_redlock(port: int, name: str, *others: int) -> Lock:

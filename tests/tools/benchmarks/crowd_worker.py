@@ -138,15 +138,6 @@ def permit_beside(url: str, name: str, holders: int) -> Figures:
     return {"granted": (middle - began_at) / 500, "refused": (time.perf_counter() - middle) / 500}
 
 
-def new_names(url: str, name: str, count: int) -> Figures:
-    client = fencedlock.connect(url)
-    begin()
-    for number in range(count):
-        with client.RLock(f"{name}/{number}"):
-            pass
-    return {"sections": count}
-
-
 if __name__ == "__main__":
     logging.disable()
     print(json.dumps(globals()[sys.argv[1]](*json.loads(sys.argv[2]))), flush=True)

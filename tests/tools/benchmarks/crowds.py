@@ -1,4 +1,4 @@
-"""Measures large numbers of waiters, holders and lock names.
+"""Measures large numbers of waiters and holders.
 
 Each workload is a ``crowd_worker.py`` process with its own server. CPU time is the sum of the
 clients and the server, per critical section.
@@ -149,17 +149,6 @@ def permit_beside_holders() -> Figures:
     return {f"time if {case}, x that beside 10": many[case] / few[case] for case in few}
 
 
-def memory() -> Figures:
-    """Measure the size and the time to live of 10,000 names, and scale them to a million a day."""
-    with new_server("redis") as server, server.client() as raw:
-        before = raw.info()["used_memory"]
-        with worker("new_names", server.url, "orders", 10_000) as run:
-            figures_of(run)
-        size = (raw.info()["used_memory"] - before) / 10_000
-        days = raw.ttl("fencedlock:{orders/9999}") / 86400
-    return {"MB": size * days}
-
-
 @contextmanager
 def on_one_cpu_with_server() -> Iterator[Any]:
     with new_server("redis") as server, on_one_cpu(server):
@@ -191,7 +180,6 @@ WORKLOADS = [
     ),
     Workload("a worker with 1,000 waiters is killed", killed_worker),
     Workload("a permit beside 10,000 holders", permit_beside_holders),
-    Workload("a million new names a day", memory),
 ]
 
 

@@ -1,6 +1,6 @@
 """Compares all lock servers, and the best-known other locks for each, interleaved in one run.
 
-The table and the three charts at the top of ``docs/speed.rst`` come from here. Redis and etcd keep
+The overview table and the three charts of ``docs/speed.rst`` come from here. Redis and etcd keep
 their data in memory. PostgreSQL has its default settings, so a durable grant waits for the disk.
 """
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import random
 import statistics
-import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
@@ -27,7 +26,7 @@ from tests.support.servers import system_program
 from tests.tools.benchmarks.crowds import median_cell
 from tests.tools.benchmarks.postgresql import Server, cpu_with_children, new_server
 from tests.tools.benchmarks.tables import Table, ratio
-from tests.tools.benchmarks.turns import Worker
+from tests.tools.benchmarks.turns import Worker, label_of
 from tests.tools.benchmarks.turns_worker import PERMIT_SECONDS, PERMIT_TASKS, PERMITS
 
 FAST_COMMIT_US = 150
@@ -139,9 +138,7 @@ def crowd(server: Server, checkout: Path, seconds: float) -> list[str]:
 
 
 def measure(server: Server, other: Path, rows: list[str], seconds: float) -> Iterator[Table]:
-    describe = ["git", "-C", str(other), "rev-parse", "--short=8", "HEAD"]
-    commit = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
-    label = commit or "other"
+    label = label_of(other)
     version = server.sql("SHOW server_version")[0][0].split()[0]
     if timed := [row for name, row in ROWS.items() if name in rows]:
         headings = ["ms", f"ms, {label}", "ms, floor", f"x {label}", "server CPU, ms"]

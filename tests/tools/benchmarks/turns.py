@@ -54,25 +54,37 @@ class Cost(NamedTuple):
     cpu_seconds: float
     turns: float
     wakeups: float
+    seconds: float
 
 
 class Worker:
-    """A process that runs the workload of one row with the package of one checkout."""
+    """A process that runs the workload of one row with the package of one checkout.
 
-    def __init__(self, checkout: Path, url: str, row: str, namespace: str = "") -> None:
+    ``packages`` is a further folder from which the process can import.
+    """
+
+    def __init__(
+        self, checkout: Path, url: str, row: str, namespace: str = "", packages: Path | None = None
+    ) -> None:
+        folders = [checkout, packages] if packages else [checkout]
         program = Path(__file__).with_name("turns_worker.py")
         self._process = subprocess.Popen(
             [sys.executable, "-P", program, url, row, namespace],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env=os.environ | {"PYTHONPATH": str(checkout)},
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, folders))},
         )
         imported = Path(self._read())
         assert imported.parents[1] == checkout, f"the worker has imported {imported}"
+        self.has_hiredis = self._read() == "True"
 
     def begin(self, seconds: float) -> None:
         print(seconds, file=self._process.stdin, flush=True)
+
+    def take_turns(self, count: int) -> None:
+        print(count, "turns", file=self._process.stdin, flush=True)
+        self.cost()
 
     def cost(self) -> Cost:
         return Cost(*map(float, self._read().split()))
@@ -91,6 +103,13 @@ class Worker:
         line: str = self._process.stdout.readline()
         assert line, "a worker has failed"
         return line.strip()
+
+
+def label_of(checkout: Path) -> str:
+    """Return the commit of a checkout, or "other" if it has none."""
+    describe = ["git", "-C", str(checkout), "rev-parse", "--short=8", "HEAD"]
+    commit = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
+    return commit or "other"
 
 
 def compare(other: Path, url: str, row: str, seconds: float) -> list[str]:

@@ -1,8 +1,9 @@
-"""The program that ``turns.py`` and ``postgresql_turns.py`` run with each checkout.
+"""The program that ``turns.py`` and similar benchmarks run with each checkout.
 
 It uses only the public API and imports nothing from ``tests``, so any checkout will do. It prints
-where its ``fencedlock`` comes from. For each number of seconds that it reads, it then runs its
-workload for that long, and prints the measurements.
+where its ``fencedlock`` comes from, and whether redis-py has hiredis. For each line that it reads,
+such as "0.5" or "100 turns", it then runs its workload for that many seconds or turns, and prints
+the measurements.
 """
 
 from __future__ import annotations
@@ -16,14 +17,21 @@ import resource
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
+
+import redis
+import redis.asyncio
+import redis.utils
 
 import fencedlock
 import fencedlock.asyncio
 
 CALLERS = 64
+LEASE_SECONDS = 30
+"""The default of fencedlock, for the other libraries."""
 
 PERMITS = 10
 PERMIT_TASKS = 100
@@ -86,9 +94,48 @@ def nested() -> Workload:
     return lambda end: block * repeat(turns, end)
 
 
-def new() -> Workload:
-    numbers = itertools.count()
-    return partial(repeat, lambda: hold(fencedlock.RLock(f"order/{next(numbers)}")))
+def order_names() -> Iterator[str]:
+    """Return names that no other worker has, and that have the same length in all workers."""
+    return map("order/{:014}".format, itertools.count(os.getpid() * 10**7))
+
+
+def new(make: Callable[[str], AbstractContextManager[object]]) -> Workload:
+    names = order_names()
+
+    def turn() -> None:
+        with make(next(names)):
+            pass
+
+    return partial(repeat, turn)
+
+
+def new_in_task(make: Callable[[str], AbstractAsyncContextManager[object]]) -> Workload:
+    loop = asyncio.new_event_loop()
+    names = order_names()
+
+    async def work(end: float) -> int:
+        turns = 0
+        while not turns or time.monotonic() < end:
+            async with make(next(names)):
+                turns += 1
+        return turns
+
+    return lambda end: loop.run_until_complete(work(end))
+
+
+def redis_py() -> Workload:
+    return new(partial(redis.Redis.from_url(sys.argv[1]).lock, timeout=LEASE_SECONDS))
+
+
+def redis_py_in_task() -> Workload:
+    client = redis.asyncio.Redis.from_url(sys.argv[1])
+    return new_in_task(partial(client.lock, timeout=LEASE_SECONDS))
+
+
+def python_redis_lock() -> Workload:
+    import redis_lock
+
+    return new(partial(redis_lock.Lock, redis.Redis.from_url(sys.argv[1]), expire=LEASE_SECONDS))
 
 
 def exclusive() -> Workload:
@@ -173,7 +220,11 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "threads": threads,
     "tasks": tasks,
     "nested": nested,
-    "new": new,
+    "new": partial(new, fencedlock.RLock),
+    "new-task": partial(new_in_task, fencedlock.asyncio.RLock),
+    "redis-py": redis_py,
+    "redis-py-task": redis_py_in_task,
+    "python-redis-lock": python_redis_lock,
     "exclusive": exclusive,
     "reused": reused,
     "idle": partial(idle, 10_000),
@@ -193,16 +244,30 @@ def wakeups() -> int:
     return of_process - resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
 
 
+def obey(workload: Workload, line: str) -> int:
+    """Run the workload as a line of the input says. Return the number of turns."""
+    number, _, unit = line.strip().partition(" ")
+    if not unit:
+        return workload(time.monotonic() + float(number))
+    turns = 0
+    while turns < int(number):
+        turns += workload(0)
+    return turns
+
+
 def main(url: str, row: str, namespace: str) -> None:
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # the server does not persist its data
     fencedlock.configure(url, namespace=namespace or f"turns{os.getpid():08}")
     workload = WORKLOADS[row]()
-    print(fencedlock.__file__, flush=True)
+    print(fencedlock.__file__, redis.utils.HIREDIS_AVAILABLE, sep="\n", flush=True)
     for line in sys.stdin:
         wakeups_before = wakeups()
         cpu_before = time.process_time()
-        turns = workload(time.monotonic() + float(line))
-        print(time.process_time() - cpu_before, turns, wakeups() - wakeups_before, flush=True)
+        began_at = time.monotonic()
+        turns = obey(workload, line)
+        seconds = time.monotonic() - began_at
+        cpu_seconds = time.process_time() - cpu_before
+        print(cpu_seconds, turns, wakeups() - wakeups_before, seconds, flush=True)
 
 
 if __name__ == "__main__":

@@ -5,19 +5,18 @@ Server and client are pinned to one CPU, and the contestants alternate in small 
 
 from __future__ import annotations
 
-import itertools
 import os
 import random
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 from tests.support.etcd_servers import EtcdServer
 from tests.support.servers import RedisServer, ServerProcess
-from tests.tools.benchmarks.contestants import CONTESTANTS, Lock, by_name
+from tests.tools.benchmarks.contestants import CONTESTANTS, Lock
 from tests.tools.benchmarks.tables import Table, ratio
 
 BLOCK = 100
@@ -28,8 +27,6 @@ contestants alternate.
 
 Prepare = Callable[[Lock, Lock], Callable[[], object]]
 """Makes the function that is measured from two handles of one lock, which belong to two clients."""
-
-_numbers = itertools.count()
 
 
 def free(lock: Lock, other: Lock) -> Callable[[], object]:
@@ -75,27 +72,8 @@ def measure(
         return in_turns(measured, rounds, BLOCK)
 
 
-def measure_new_names(
-    server: RedisServer, rounds: int, clock: Callable[[], float]
-) -> dict[str, list[float]]:
-    """Like :func:`measure`, with a new lock object and name each time, as in a web request."""
-
-    def once(make: Callable[[str], AbstractContextManager[object]]) -> None:
-        with make(f"order/{next(_numbers)}"):
-            pass
-
-    with on_one_cpu(server):
-        measured: dict[str, Callable[[], object]] = {
-            label: partial(once, make) for label, make in by_name(server.port).items()
-        }
-        return in_turns(measured, rounds, BLOCK, clock)
-
-
 def in_turns(
-    measured: dict[str, Callable[[], object]],
-    rounds: int,
-    block: int,
-    clock: Callable[[], float] = time.perf_counter,
+    measured: dict[str, Callable[[], object]], rounds: int, block: int
 ) -> dict[str, list[float]]:
     """Call the functions in alternating blocks. Return the seconds of a call in each round."""
     times: dict[str, list[float]] = {label: [] for label in measured}
@@ -104,10 +82,10 @@ def in_turns(
         for _ in range(BLOCKS):
             # The order decides whose caches are cold, so it is random.
             for label, once in random.sample(list(measured.items()), len(measured)):
-                begun = clock()
+                begun = time.perf_counter()
                 for _ in range(block):
                     once()
-                blocks[label].append((clock() - begun) / block)
+                blocks[label].append((time.perf_counter() - begun) / block)
         if round_number:  # the first round is a warm-up
             for label, seconds in blocks.items():
                 times[label].append(statistics.median(seconds))
