@@ -6,8 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import fencedlock
 from fencedlock import ConfigurationError
-from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of
+from fencedlock._backends.redis.lock import RedisLock
+from fencedlock._backends.redis.scripts import bulks, keys_of, lock_key, name_of
 from fencedlock._core.checks import checked_namespace
 
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=50)
@@ -39,3 +41,12 @@ def test_an_invalid_lock_name_is_rejected(name: object) -> None:
 def test_an_invalid_namespace_is_rejected(namespace: object) -> None:
     with pytest.raises(ConfigurationError):
         checked_namespace(namespace)  # type: ignore[arg-type]
+
+
+@given(names)
+def test_a_lock_packs_the_keys_that_the_scripts_expect(name: str) -> None:
+    key = lock_key("ns", name)
+    with fencedlock.connect("redis://127.0.0.1:1", namespace="ns") as client:  # never connects
+        lock = client._state.backend.bind_lock(name)
+    assert isinstance(lock, RedisLock)
+    assert (lock._key, lock._keys) == (bulks(key), bulks(*keys_of(key)))
