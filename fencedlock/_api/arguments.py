@@ -51,9 +51,9 @@ def explaining_arguments(
         code = init.__code__
         known = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
         others = "".join(f"the {name}, " for name in code.co_varnames[2 : code.co_argcount])
+        options = frozenset(known) - {"name"}
 
-        @functools.wraps(init)
-        def check_and_init(*args: _P.args, **kwargs: _P.kwargs) -> None:
+        def check(args: tuple[object, ...], kwargs: dict[str, object]) -> None:
             cls = type(args[0]).__name__
             names_given = (len(args) > 1) + ("name" in kwargs)
             if names_given != 1 or len(args) > code.co_argcount:
@@ -62,6 +62,11 @@ def explaining_arguments(
                     f"arguments: {cls}('orders/42', client=...)"
                 )
             refuse_unknown(cls, kwargs, known, advice)
+
+        @functools.wraps(init)
+        def check_and_init(*args: _P.args, **kwargs: _P.kwargs) -> None:
+            if len(args) != 2 or (kwargs and not options.issuperset(kwargs)):  # noqa: PLR2004
+                check(args, kwargs)  # the call is not just self, the name and known options
             init(*args, **kwargs)
 
         return check_and_init

@@ -17,8 +17,7 @@ from __future__ import annotations
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import NamedTuple, Protocol, TypeVar, cast
 
@@ -157,15 +156,6 @@ class Handle:
         """Return the settings with which to release the caller's hold."""
         return self.settings
 
-    @contextmanager
-    def pinned(self) -> Iterator[HandleSettings]:
-        """Keep the lock with one client during the acquisition of a task."""
-        pin = object()
-        try:
-            yield self.bind(pin)
-        finally:
-            self.unpin(pin)
-
     def unpin(self, pin: object) -> None:
         """Let the lock move again after :meth:`bind`. Safe to repeat."""
         if self.route is not None:
@@ -174,7 +164,7 @@ class Handle:
     def _acquire_pinned(
         self, owner: Owner, timeout_seconds: float, cancel: Cancellation | None, detached: str = ""
     ) -> bool:
-        """Block until the lock is acquired. This twin of :meth:`pinned` is safe from interrupts."""
+        """Block until the lock is acquired, and keep it with one client meanwhile."""
         route = self.route
         if route is None:
             return acquire(self.settings, owner, timeout_seconds, cancel, detached)
@@ -189,7 +179,7 @@ class Handle:
                 return self.acquire(timeout_seconds, cancel)  # it is nested in the new client
             return acquire(settings, owner, timeout_seconds, cancel, detached)
         finally:
-            if pin in pins:
+            if pin in pins:  # not unpin(), because a signal handler could interrupt a call
                 del pins[pin]
 
     def _settings_for(self, binding: Binding) -> HandleSettings:
@@ -197,7 +187,7 @@ class Handle:
             self,
             binding.entry,
             binding.lease_seconds,
-            binding.max_hold_seconds,
+            self.spec.max_hold,
             self.spec.kind.fair,
             self.permit_request,
             self.spec.raise_on_release_error,

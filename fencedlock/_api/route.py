@@ -103,7 +103,8 @@ _routes: weakref.WeakValueDictionary[str, Route] = weakref.WeakValueDictionary()
 
 def route_of(name: str) -> Route:
     """Return the route of a name. It lasts for as long as somebody refers to it."""
-    reset_if_forked()
+    if not initialized[0]:
+        reset_if_forked()
     created = Route(name)
     with STATE_MUTEX:
         return _routes.setdefault(name, created)

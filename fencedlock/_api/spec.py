@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, Self, TypedDict
 
@@ -75,13 +76,13 @@ class LockKind(NamedTuple):
     bind_callback: CallbackBinder = bind_in_thread
 
 
-class Binding(NamedTuple):
+@dataclass(slots=True)  # creating a named tuple or a frozen class takes twice as long
+class Binding:
     """The settings of a lock that depend on its client."""
 
     client: BaseClient
     entry: LockEntry
     lease_seconds: float
-    max_hold_seconds: float | None
 
 
 class LockSpec:
@@ -111,15 +112,19 @@ class LockSpec:
                 f"client must be a fencedlock.Client, not a {type(client).__name__}: pass the "
                 "result of fencedlock.connect()"
             )
-        check_callback("on_lost", on_lost)
+        # Most locks are created with the defaults, which need no check.
+        if on_lost is not None:
+            check_callback("on_lost", on_lost)
         self.kind: LockKind = kind
         self.name: str = checked_name(name)
         self.ttl: float | None = None if ttl is None else checked_ttl(ttl)
         self.on_lost: LossCallback | None = on_lost
-        self.raise_on_release_error: bool = checked_flag(
+        self.raise_on_release_error: bool = raise_on_release_error is True or checked_flag(
             "raise_on_release_error", raise_on_release_error
         )
-        self.max_hold: float | None = checked_max_hold(max_hold, self.ttl)
+        self.max_hold: float | None = (
+            None if max_hold is None else checked_max_hold(max_hold, self.ttl)
+        )
         self._required: RequiredFeature | None = None
         if kind.permit_request is not None:
             what = f"{kind.permit_request.kind}s"
@@ -144,12 +149,15 @@ class LockSpec:
 
     def _binding_to(self, client: BaseClient) -> Binding:
         state = state_of(client)
-        lease_seconds = self.ttl or min(state.ttl, self.max_hold or state.ttl)
-        state.raise_if_forgotten(lease_seconds)
+        lease_seconds = self.ttl or state.ttl
+        if self.max_hold is not None:
+            lease_seconds = min(lease_seconds, self.max_hold)
+        if lease_seconds > state.ttl:  # the client has checked its own ttl
+            state.raise_if_forgotten(lease_seconds)
         if self._required is not None:
             self._required.check(client)
         entry = state.entry(self.name, self.kind.mode)
-        return Binding(client, entry, lease_seconds, self.max_hold)
+        return Binding(client, entry, lease_seconds)
 
     def options(self, cls: type) -> dict[str, Any]:
         """Return the :class:`LockOptions` with which ``cls`` creates the same lock again.

@@ -70,7 +70,11 @@ def encoded(name: str, needs_encoding: re.Pattern[str]) -> str:
 
     Different names get different results, provided that the pattern also matches ``%``.
     """
-    return needs_encoding.sub(lambda match: quote(match[0], safe=""), name)
+    return needs_encoding.sub(_quoted, name)
+
+
+def _quoted(match: re.Match[str]) -> str:
+    return quote(match[0], safe="")
 
 
 MIN_TTL_SECONDS = 0.1
@@ -103,10 +107,8 @@ def checked_seconds(name: str, duration: float | timedelta, least: float, most: 
     return float(seconds)
 
 
-def checked_max_hold(max_hold: float | timedelta | None, ttl: float | None) -> float | None:
+def checked_max_hold(max_hold: float | timedelta, ttl: float | None) -> float:
     """Validate how long a hold may be renewed. ``ttl`` is the lock's own, if it has one."""
-    if max_hold is None:
-        return None
     seconds = checked_seconds("max_hold", max_hold, MIN_TTL_SECONDS, MAX_TTL_SECONDS)
     if ttl is not None and seconds < ttl:
         raise ConfigurationError(

@@ -118,6 +118,8 @@ class ClientState:
         self.outage_timeout: float = outage_timeout
         self.silence_seconds: float = max(outage_timeout, MIN_REQUEST_SECONDS)
         """How long a caller waits for a response. It does not apply to the heartbeat."""
+        self.max_release_seconds: float = max(outage_timeout / 2, MIN_REQUEST_SECONDS)
+        """The limit of :meth:`release_seconds`."""
         self.callbacks: Callbacks = callbacks
         self.bind_to_new_lock: weakref.WeakMethod[BindCallback] = bind_to_new_lock
         self.takes_over: bool = takes_over
@@ -217,7 +219,7 @@ class ClientState:
         self.raise_if_closed()
         key = (name, mode) if mode else name
         with self.mutex:
-            entry = self.entries.get(key) if isinstance(name, str) else None
+            entry = self.entries.get(key)
             if entry is None:
                 created = LockEntry(self, name)
                 # The mutex is reentrant, so a destructor may have added an entry in the meantime.
@@ -340,8 +342,7 @@ class ClientState:
 
     def release_seconds(self, lease_seconds: float) -> float:
         """Return the timeout for each of a caller's two attempts to release a lock."""
-        limit_seconds = max(self.outage_timeout / 2, MIN_REQUEST_SECONDS)
-        return min(self.request_seconds(lease_seconds), limit_seconds)
+        return min(self.request_seconds(lease_seconds), self.max_release_seconds)
 
     def has_responded_since(self, bound: BoundLock | None, since: float) -> bool:
         """Return True if the server of the lock has responded after this local time."""
@@ -475,6 +476,8 @@ class _CachedInfo(NamedTuple):
 class LockEntry:
     """One named lock within a client. All lock objects of that name share it and keep it alive."""
 
+    _crowd = _CachedInfo(0.0, None)
+
     def __init__(self, state: ClientState, name: str) -> None:
         self.state: ClientState = state
         self.name: str = name
@@ -490,7 +493,6 @@ class LockEntry:
 
         One thread may interleave several requests or coroutines, each in its own context.
         """
-        self._crowd = _CachedInfo(0.0, None)
 
     def reset(self) -> None:
         """Forget all holds, and use the client's new backend."""
@@ -537,7 +539,7 @@ class LockEntry:
         if not hasattr(self, "entered"):  # the constructor has raised an error
             return
         _spare_variables.append(self.entered)
-        held = [hold for hold in self.holds.copy().values() if hold.is_active()]
+        held = self.holds and [hold for hold in self.holds.copy().values() if hold.is_active()]
         if held and initialized[0]:
             self.state.scheduler.dropped(Collected(held))
             warnings.warn(

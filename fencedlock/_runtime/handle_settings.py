@@ -56,7 +56,7 @@ class HandleSettings:
         self.max_hold_seconds: float | None = max_hold_seconds
         self.request_seconds: float = entry.state.request_seconds(lease_seconds)
         """The timeout of a request, calculated in advance."""
-        self.release_seconds: float = entry.state.release_seconds(lease_seconds)
+        self.release_seconds: float = min(self.request_seconds, entry.state.max_release_seconds)
         self.fair: bool = fair
         self.permit_request: PermitRequest | None = permit_request
         self.raise_on_release_error: bool = raise_on_release_error

@@ -350,7 +350,7 @@ def current_owner() -> Caller:
     if loop is not None:
         task = _python_tasks.get(loop) or _current_task(loop)  # running_task(), without the call
         if task is not None:
-            return _owner_of(task)
+            return getattr(task, "_fencedlock_owner", None) or _owner_of(task)
     return this_thread.owner
 
 

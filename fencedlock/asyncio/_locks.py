@@ -251,10 +251,14 @@ class CallerOwnedLock(TaskLock):
         hold = settings.entry.holds.get(owner.id)
         route = self._handle.route
         if route is not None and not (hold and route.covers(settings.state, hold)):
-            with self._handle.pinned() as settings:
+            pin = object()
+            try:
+                settings = self._handle.bind(pin)
                 hold = settings.entry.holds.get(owner.id)  # it may be nested in a newer client
                 if hold is None:
                     return await acquire(settings, owner, timeout_seconds)
+            finally:
+                self._handle.unpin(pin)
         if hold is not None and acquire_nested(settings.state, hold):
             return True
         return await acquire(settings, owner, timeout_seconds)
@@ -338,8 +342,11 @@ class ObjectOwnedLock(TaskLock):
         handle = self._handle
         if handle.route is None:
             return await acquire(handle.settings, handle.acquiring_owner(), timeout_seconds)
-        with handle.pinned() as settings:
-            return await acquire(settings, handle.acquiring_owner(), timeout_seconds)
+        pin = object()
+        try:
+            return await acquire(handle.bind(pin), handle.acquiring_owner(), timeout_seconds)
+        finally:
+            handle.unpin(pin)
 
     def release(self) -> Release:
         """Release what this object holds, from any task.
@@ -423,9 +430,13 @@ class DetachableLock(TaskLock):
         if owner is None:
             raise_if_task_would_end(handle, self._attach)
         handle.raise_if_not_attachable()
-        with handle.pinned() as settings:
+        pin = object()
+        try:
+            settings = handle.bind(pin)
             if not await acquire(settings, owner or handle.owner(), FOR_EVER, detached_by(secret)):
                 raise no_such_hold(settings)
+        finally:
+            handle.unpin(pin)
 
     def attaching(
         self, secret: str, *, or_acquire_within: float | timedelta | None = None
