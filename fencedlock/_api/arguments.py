@@ -65,7 +65,7 @@ def explaining_arguments(
 
         @functools.wraps(init)
         def check_and_init(*args: _P.args, **kwargs: _P.kwargs) -> None:
-            if len(args) != 2 or (kwargs and not options.issuperset(kwargs)):  # noqa: PLR2004
+            if len(args) != 2 or (kwargs and not options.issuperset(kwargs)):
                 check(args, kwargs)  # the call is not just self, the name and known options
             init(*args, **kwargs)
 

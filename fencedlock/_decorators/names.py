@@ -12,6 +12,8 @@ from typing import Any
 from fencedlock._decorators.results import name_of_function
 from fencedlock.errors import ConfigurationError
 
+_Arguments = dict[str, Any]
+
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}\b")
 """How Python shows an address, as in ``<shop.Account object at 0x7f3a5c1d2e90>``."""
 
@@ -38,12 +40,13 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
     except ValueError:
         signature = inspect.Signature()
 
+    bind = _binder(signature)
+
     def name_of(*args: Any, **kwargs: Any) -> str:
-        bound = signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        filled = name.format(**bound.arguments)
+        arguments = bind(args, kwargs)
+        filled = name.format_map(arguments)
         if "<" in filled:  # every default representation begins like this, and few names have it
-            _AddressCheck(name).vformat(name, (), bound.arguments)
+            _AddressCheck(name).vformat(name, (), arguments)
         return filled
 
     try:
@@ -55,6 +58,28 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
             "If a compiler hides the parameters, acquire the lock inside the function instead"
         ) from error
     return name_of
+
+
+def _binder(signature: inspect.Signature) -> Callable[[tuple[Any, ...], _Arguments], _Arguments]:
+    """Return a function that finds the argument of each parameter, or raises TypeError."""
+    every = signature.parameters
+    named = [p for p in every.values() if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
+    positional = [p.name for p in named if p.kind is p.POSITIONAL_OR_KEYWORD]
+    defaults = {p.name: p.default for p in named if p.default is not p.empty}
+    names = frozenset(every) if len(named) == len(every) else None
+
+    def bind(args: tuple[Any, ...], kwargs: _Arguments) -> _Arguments:
+        # A valid call of an ordinary function is a fast path, because Signature.bind() would add a
+        # tenth to the cost of acquiring and releasing the lock.
+        given = dict(zip(positional, args, strict=False), **kwargs)
+        arguments = defaults | given
+        if len(given) == len(args) + len(kwargs) and arguments.keys() == names:
+            return arguments
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return bound.arguments
+
+    return bind
 
 
 class _AddressCheck(Formatter):

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
+import itertools
+import re
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,6 +16,7 @@ import pytest
 
 import fencedlock
 from fencedlock import exclusive, limited, requires
+from fencedlock._decorators.names import template
 
 REFUSAL = r"can't fill in the lock name '.*/\{.*' with .* at 0x.*a memory address"
 
@@ -127,3 +131,32 @@ def test_each_decorator_refuses_a_memory_address(
     if decorator != "requires":
         with pytest.raises(fencedlock.ConfigurationError, match=REFUSAL):
             next(decorate(generator)(ACCOUNT))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda a, b: None,
+        lambda a, b="B", *, c="C": None,
+        lambda a, *, b: None,
+        lambda a="A", /, b="B": None,
+        lambda a, *b: None,
+        lambda a, **b: None,
+    ],
+    ids=lambda function: str(inspect.signature(function)),
+)
+def test_a_template_finds_the_same_arguments_as_the_signature(
+    function: Callable[..., None],
+) -> None:
+    name_of = template("{a}/{b}", function)
+    for count, size in itertools.product(range(4), repeat=2):
+        for keywords in itertools.combinations("abcd", size):
+            args, kwargs = range(count), {each: f"{each}=" for each in keywords}
+            try:
+                bound = inspect.signature(function).bind(*args, **kwargs)
+            except TypeError as error:
+                with pytest.raises(TypeError, match=re.escape(str(error))):
+                    name_of(*args, **kwargs)
+            else:
+                bound.apply_defaults()
+                assert name_of(*args, **kwargs) == "{a}/{b}".format_map(bound.arguments)
