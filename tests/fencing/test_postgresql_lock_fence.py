@@ -432,17 +432,12 @@ FAULTS = {
         lambda shop: test_a_check_after_the_next_grant_is_refused(shop, "expired"),
     ),
     "a fast grant without FOR UPDATE": Fault(
-        [Edit("acquire_v1", _ROW_LOCK, "")],
+        [Edit("grant_free_v1", _ROW_LOCK, "")],
         SERIALIZABLE,
         lambda shop: test_a_check_after_the_next_grant_is_refused(shop, "released"),
     ),
-    "a hand-off without FOR UPDATE": Fault(
-        [Edit("hand_off_v1", _ROW_LOCK, "")],
-        REPEATABLE_READ,
-        lambda shop: test_a_check_after_the_next_grant_is_refused(shop, "handed off"),
-    ),
     "a hand-off that ignores checked transactions": Fault(
-        [Edit("hand_off_v1", _GATE, "true")],
+        [Edit("grant_free_v1", _GATE, "true")],
         READ_COMMITTED,
         test_a_waiter_that_polls_before_the_commit_keeps_waiting,
     ),
@@ -464,7 +459,7 @@ FAULTS = {
         lambda shop: test_the_next_holder_waits_for_the_commit_and_reads_the_write(shop, "expired"),
     ),
     "a fast grant that ignores checked transactions": Fault(
-        [Edit("acquire_v1", _GATE, "true")],
+        [Edit("grant_free_v1", _GATE, "true")],
         READ_COMMITTED,
         lambda shop: test_the_next_holder_waits_for_the_commit_and_reads_the_write(
             shop, "released"

@@ -57,6 +57,15 @@ def release(connection: Any, key: str, claim: str, token: str) -> list[str]:
     return call(connection, f"release_v1({arguments})")
 
 
+def release_and_age(connection: Any, key: str) -> int:
+    """Use a lock, make all names idle and make a sweep due. Return the token."""
+    token = acquire(connection, key, "old")[2]
+    release(connection, key, "old", token)
+    connection.execute(f"UPDATE fencedlock.locks SET until_us = until_us - {HOUR_US}")
+    connection.execute("UPDATE fencedlock.sweeps SET due_us = 0")
+    return int(token)
+
+
 def test_a_batch_that_sweeps_does_not_deadlock_with_another_batch(session: NewSession) -> None:
     """Both batches go through their names in order, but the sweep comes across a later name."""
     admin, first, second = session(), session(), session()
@@ -82,6 +91,45 @@ def test_a_batch_that_sweeps_does_not_deadlock_with_another_batch(session: NewSe
         assert finishing.result()[0] == "waiting"
     keys = admin.execute("SELECT key FROM fencedlock.locks ORDER BY key").fetchall()
     assert keys == [("a",), ("m",), ("z",)]
+
+
+def test_the_row_of_a_new_name_is_written_once(session: NewSession) -> None:
+    acquire(session(), "earlier", "earlier")
+    connection = session()
+    with connection.transaction():
+        assert acquire(connection, "k", "claim")[0] == "granted"
+        written = connection.execute(
+            "SELECT n_tup_ins, n_tup_upd FROM pg_stat_xact_user_tables WHERE relname = 'locks'"
+        )
+        assert written.fetchall() == [(1, 0)]
+
+
+def acquire_before_commit(session: NewSession, other: Any) -> list[str]:
+    """Request the lock "k", and commit the other session while the request waits for it."""
+    admin = session()
+    with ThreadPoolExecutor(1) as thread:
+        reply = thread.submit(acquire, session(), "k", "late")
+        eventually(lambda: admin.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall())
+        other.execute("COMMIT")
+        return reply.result()
+
+
+def test_only_one_of_two_first_claims_gets_a_new_name(session: NewSession) -> None:
+    first = session()
+    acquire(first, "earlier", "earlier")
+    first.execute("BEGIN")
+    assert acquire(first, "k", "first")[0] == "granted"
+    assert acquire_before_commit(session, first)[0] == "waiting"
+
+
+def test_a_name_that_is_being_swept_gets_a_higher_token(session: NewSession) -> None:
+    sweeper = session()
+    token = release_and_age(sweeper, "k") + HOUR_US  # as if the clock had been set back
+    sweeper.execute(f"UPDATE fencedlock.locks SET token = {token}")
+    sweeper.execute("BEGIN; SET CONSTRAINTS ALL IMMEDIATE")
+    acquire(sweeper, "new", "sweeper")
+    assert sweeper.execute("SELECT key FROM fencedlock.locks").fetchall() == [("new",)]
+    assert int(acquire_before_commit(session, sweeper)[2]) > token
 
 
 def test_a_short_grant_after_a_blocker_notifies_the_next_waiter(

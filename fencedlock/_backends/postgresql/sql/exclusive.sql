@@ -32,34 +32,61 @@ BEGIN
     RETURN concat_ws(' ', 'granted', r.now_us, l.token, r.lease_us, l.abandoned::integer);
 END $$;
 
--- The fast twin of grant_v1 for the first waiter of a released lock. Returns the reply, or NULL.
-CREATE OR REPLACE FUNCTION fencedlock.hand_off_v1(
-    p_key text, p_claim text, p_holder text, p_now_us bigint, p_lease_us bigint, p_floor bigint,
-    p_is_durable boolean
+-- The fast twin of grant_v1, for a new name or a released lock whose clock is not behind. The claim
+-- must be the first waiter, if there is any. Returns the reply, or NULL.
+CREATE OR REPLACE FUNCTION fencedlock.grant_free_v1(
+    p_key text, p_long_name text, p_claim text, p_holder text, p_mode text, p_now_us bigint,
+    p_lease_us bigint, p_floor bigint, p_is_durable boolean
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
+    l record;
+    next_ticket bigint;
     new_token bigint;
 BEGIN
-    UPDATE fencedlock.locks SET
-        token = p_now_us + ahead_us, claim = p_claim, holder = p_holder, since_us = p_now_us,
-        until_us = p_now_us + p_lease_us, lease_us = p_lease_us, depth = 1, operation = 0,
-        grants = grants + 1, granted_in = NULL, queue_from = (
-            SELECT ticket FROM fencedlock.waiters WHERE key = p_key AND ticket > queue_from
+    SELECT ctid, claim, queue_from INTO l FROM fencedlock.locks WHERE key = p_key
+    ORDER BY era DESC LIMIT 1;
+    IF l.claim IS NOT NULL OR l.queue_from IS NULL AND p_mode = 'stay' THEN
+        RETURN NULL;
+    ELSIF l.queue_from IS NOT NULL THEN
+        SELECT (
+            SELECT ticket FROM fencedlock.waiters WHERE key = p_key AND ticket > l.queue_from
             ORDER BY ticket LIMIT 1
+        ) INTO next_ticket FROM fencedlock.waiters WHERE claim = p_claim AND ticket = l.queue_from;
+        IF NOT FOUND THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+    IF NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(p_key)) THEN
+        RETURN NULL;
+    ELSIF l.ctid IS NULL THEN
+        -- A sweep that removes a name holds its mutex, so its high-water mark is visible here.
+        INSERT INTO fencedlock.locks (
+            key, era, long_name, floor, grants, token, claim, holder, since_us, until_us, lease_us
         )
-    WHERE ctid = (
-        SELECT ctid FROM fencedlock.locks
-        WHERE ctid = (SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1)
-            AND kind = 'lock' AND claim IS NULL AND NOT abandoned AND grants < 99
-            AND greatest(token, floor, p_floor) < p_now_us + ahead_us
-            AND queue_from = (SELECT ticket FROM fencedlock.waiters WHERE claim = p_claim)
-        FOR UPDATE SKIP LOCKED
-    ) AND pg_try_advisory_xact_lock(fencedlock.gate_v1(p_key))
-    RETURNING token INTO new_token;
+        SELECT p_key, p_now_us, p_long_name, high_water, 1, p_now_us, p_claim, p_holder, p_now_us,
+            p_now_us + p_lease_us, p_lease_us
+        FROM (SELECT high_water FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1) AS sweep
+        WHERE greatest(high_water, p_floor) < p_now_us
+        RETURNING token INTO new_token;
+    ELSE
+        UPDATE fencedlock.locks SET
+            token = p_now_us + ahead_us, claim = p_claim, holder = p_holder, since_us = p_now_us,
+            until_us = p_now_us + p_lease_us, lease_us = p_lease_us, depth = 1, operation = 0,
+            grants = grants + 1, granted_in = NULL, queue_from = next_ticket
+        WHERE ctid = (
+            SELECT ctid FROM fencedlock.locks
+            WHERE ctid = l.ctid AND kind = 'lock' AND NOT abandoned
+                AND tombstones_until_us < p_now_us AND grants < 99
+                AND greatest(token, floor, p_floor) < p_now_us + ahead_us
+            FOR UPDATE SKIP LOCKED
+        )
+        RETURNING token INTO new_token;
+    END IF;
     IF NOT FOUND THEN
         RETURN NULL;
+    ELSIF l.queue_from IS NOT NULL THEN
+        PERFORM fencedlock.remove_waiter_v1(p_claim);
     END IF;
-    PERFORM fencedlock.remove_waiter_v1(p_claim);
     IF p_is_durable THEN
         PERFORM fencedlock.make_durable_v1();
     END IF;

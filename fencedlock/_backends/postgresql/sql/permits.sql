@@ -1,5 +1,5 @@
 -- The fast twins of add_hold_v1 and free_shared_v1, for one permit of a semaphore in its ordinary
--- state. They do nothing and return NULL in any other state. test_twins.py compares the two paths.
+-- state. They do nothing and return NULL in any other state. test_sql_fast_paths.py compares them.
 
 -- Grants a permit if nobody waits. Returns the reply.
 CREATE OR REPLACE FUNCTION fencedlock.grant_permit_v1(
