@@ -112,7 +112,8 @@ class LockInfo:
     holder: str | None
     """The holder's host name, process ID and native thread ID, or None if the lock is free.
 
-    For a detached lock, the value identifies the thread that detached the lock.
+    For a detached lock, the value identifies the thread that detached the lock. On Redis, a very
+    long host name can leave no room for the thread ID.
     """
     token: int | None
     """The number of the holder's fencing token, or None if the lock is free."""

@@ -7,8 +7,8 @@ import sys
 
 from fencedlock._core.info import LockInfo
 
-_HOLDER = re.compile(r"([^/ ]+)/([0-9]+)/([0-9]+)(?:/([^ ]*))?(?: (.+))?")
-"""Matches ``Owner.holder``: the host, the process, the thread, and perhaps a task and a label."""
+_HOLDER = re.compile(r"([^/ ]+)/([0-9]+)(?:/([0-9]+)(?:/([^ ]*))?)?(?: (.+))?")
+"""Matches ``Owner.holder``: the host, the process, and perhaps a thread, a task and a label."""
 
 
 def for_several_processes() -> str:
@@ -24,7 +24,7 @@ def who(holder: str) -> str:
     if found is None:
         return holder
     host, pid, thread, task, label = found.groups()
-    details = [f"thread {thread}" if thread != pid else "", f"task {task}" if task else "", label]
+    details = [thread not in (None, pid) and f"thread {thread}", task and f"task {task}", label]
     shown = ", ".join(each for each in details if each)
     return f"pid {pid} on {host} ({shown})" if shown else f"pid {pid} on {host}"
 

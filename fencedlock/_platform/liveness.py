@@ -14,6 +14,7 @@ import re
 import sys
 from typing import Literal, NamedTuple
 
+from fencedlock._platform.ids import CHARACTER, bytes_of, text_of
 from fencedlock._platform.interrupts import raise_if_handlers
 
 _deputy_pid: int = 0
@@ -37,12 +38,14 @@ def dismiss_deputy() -> None:
 def identity() -> str:
     """Return a string by which other processes on this host can detect that this one has ended.
 
-    The format is ``_scope_pid_start``. The string is empty on systems other than Linux.
+    It is an underscore, followed by the text for 16 bytes: 8 for the PID scope, 3 for the PID and 5
+    for the start time. The string is empty on systems other than Linux.
     """
     pid = _deputy_pid or os.getpid()
     try:
-        return f"_{_pid_scope()}_{pid}_{process_status(pid).start_ticks}"
-    except (OSError, LookupError, ValueError) as error:
+        start = process_status(pid).start_ticks
+        return "_" + text_of(_pid_scope() + pid.to_bytes(3) + start.to_bytes(5))
+    except (OSError, LookupError, OverflowError, ValueError) as error:
         raise_if_handlers(error)
         return ""
 
@@ -54,15 +57,18 @@ def neighbour_of(claim_id: str, client_id: str) -> Neighbour | None:
     """
     theirs = _IDENTITY.match(claim_id)
     ours = _IDENTITY.match(client_id)
-    if theirs is None or ours is None or theirs[1] != ours[1] or theirs.groups() == ours.groups():
+    if theirs is None or ours is None or theirs[1] == ours[1]:
         return None
-    return Neighbour(theirs[1], int(theirs[2]), int(theirs[3]))
+    raw = bytes_of(theirs[1])
+    if raw[:8] != bytes_of(ours[1])[:8]:
+        return None
+    return Neighbour(raw[:8], int.from_bytes(raw[8:11]), int.from_bytes(raw[11:]))
 
 
 class Neighbour(NamedTuple):
     """Another process on this host and in this PID namespace, so that we can check its PID."""
 
-    pid_scope: str
+    pid_scope: bytes
     pid: int
     start: int
     """When the process started, in clock ticks since the boot. It detects a reused PID."""
@@ -93,7 +99,7 @@ class Neighbour(NamedTuple):
         return status.start_ticks == self.start and not is_zombie
 
 
-_IDENTITY = re.compile(r"[0-9a-f]+_([0-9a-f]+)_(\d{1,9})_(\d+)")
+_IDENTITY = re.compile(f"{CHARACTER}+_({CHARACTER}{{22}})(?![^-/])")
 
 
 class ProcessStatus(NamedTuple):
@@ -137,7 +143,7 @@ def _read(path: str) -> bytes:
         os.close(descriptor)
 
 
-def _pid_scope() -> str:
+def _pid_scope() -> bytes:
     """Return a digest of the host name, the boot, and the PID and time namespaces."""
     if sys.platform != "linux":
         # Without a scope there are no neighbours. On Windows, their os.kill(pid, 0) sends Ctrl-C.
@@ -152,4 +158,4 @@ def _pid_scope() -> str:
         os.stat("/proc/self/ns/pid").st_ino,
         os.path.exists(time_namespace) and os.stat(time_namespace).st_ino,
     )
-    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]
+    return hashlib.sha256(ascii(parts).encode()).digest()[:8]

@@ -9,6 +9,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._core.info import DETACHED
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.ids import text_of
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import (
     end_here,
@@ -71,4 +72,4 @@ def detached_by(secret: str) -> str:
     """Return the server's name for the hold with this secret. It does not reveal the secret."""
     if not isinstance(secret, str):
         raise TypeError(f"the secret of a detached lock must be a str, not {type(secret).__name__}")
-    return DETACHED + hashlib.sha256(secret.encode(errors="surrogatepass")).hexdigest()
+    return DETACHED + text_of(hashlib.sha256(secret.encode(errors="surrogatepass")).digest())

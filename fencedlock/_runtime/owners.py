@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import secrets
 import socket
 import struct
 import sys
@@ -27,6 +26,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from fencedlock._core.claims import Claim, Hold, Owner
+from fencedlock._platform.ids import text_of
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.process import in_child
 from fencedlock.errors import ConfigurationError
@@ -385,11 +385,11 @@ def acting_for(owner: Caller) -> Iterator[None]:
 
 
 def new_client_id() -> str:
-    """Return a new client id: 64 random bits in hexadecimal.
+    """Return a new client id: 64 random bits in 11 characters.
 
     It is the prefix of the client's claim ids.
     """
-    return secrets.token_hex(8)
+    return text_of(os.urandom(8))
 
 
 def new_claim_id(client_id: str, owner_id: int) -> str:
@@ -401,10 +401,12 @@ def new_claim_id(client_id: str, owner_id: int) -> str:
     """
     while True:
         try:
-            return f"{client_id}/{owner_id}/{_random_numbers.pop() ^ time.time_ns():x}"
+            number = _random_numbers.pop() ^ (time.time_ns() % 2**64)
         except IndexError:
             # Fetch many at once: a system call for each id would dominate this function's cost.
             _random_numbers.extend(struct.unpack("256Q", os.urandom(2048)))
+        else:
+            return f"{client_id}/{owner_id}/{text_of(number.to_bytes(8))}"
 
 
 _random_numbers: list[int] = []

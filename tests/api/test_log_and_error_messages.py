@@ -324,6 +324,7 @@ def test_a_process_pause_that_loses_a_lock_is_logged(
         ("vm/7/7", "pid 7 on vm"),
         ("vm/7/8", "pid 7 on vm (thread 8)"),
         ("vm/7/7/orders/42", "pid 7 on vm (task orders/42)"),
+        ("vm/7", "pid 7 on vm"),
         ("vm/7/8/Task-1 candidate=a", "pid 7 on vm (thread 8, task Task-1, candidate=a)"),
         ("written by another program", "written by another program"),
     ],

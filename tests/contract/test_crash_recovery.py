@@ -125,7 +125,7 @@ def test_has_ended_detects_zombies_and_reused_pids() -> None:
         assert neighbour._replace(start=start - 1).has_ended()
         os.kill(process.pid, signal.SIGKILL)
         eventually(neighbour.has_ended)
-        assert not neighbour._replace(pid_scope="0").has_ended()
+        assert not neighbour._replace(pid_scope=b"0").has_ended()
 
 
 KILLS = int(os.environ.get("FENCEDLOCK_KILLS", "10"))

@@ -69,6 +69,22 @@ _MAX_ARGUMENTS = 1000
 """The size of the cache of arguments. The cache is cleared when it is full."""
 
 
+_COMPACT_BYTES = 64
+"""Redis's default for ``hash-max-listpack-value``. One longer value doubles the size of a hash."""
+
+
+def _shortened(holder: str) -> str:
+    """Shorten the task's name, or else leave out the task and then the thread, so that it fits.
+
+    The host and the process always stay whole. If they alone are too long, nothing is left out.
+    """
+    parts = holder.split("/")
+    process, thread = "/".join(parts[:2]), "/".join(parts[:3])
+    if len(f"{thread}/x...") <= _COMPACT_BYTES:
+        return holder[: _COMPACT_BYTES - 3] + "..."
+    return next((each for each in (thread, process) if len(each) <= _COMPACT_BYTES), holder)
+
+
 def _last(words: list[bytes], count: int) -> str:
     """Return the last of ``count`` words. The scripts omit that word if it is empty."""
     return words[-1].decode() if len(words) == count else ""
@@ -259,7 +275,9 @@ class RedisServer(ServerTime):
 
     def holder_text(self, holder: str, lease_seconds: float) -> str:
         """Return the holder in its stored form, which begins with the requested lease."""
-        return f"{self.lease_ms(lease_seconds)}ms {holder}"
+        text = f"{self.lease_ms(lease_seconds)}ms {holder}"
+        # A space separates a candidate's label or a permit request, which must not be shortened.
+        return text if len(text) <= _COMPACT_BYTES or " " in holder else _shortened(text)
 
     def lease_ms(self, lease_seconds: float) -> int:
         """Return the length of a lease on the server, including the lock delay."""

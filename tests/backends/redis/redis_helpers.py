@@ -43,7 +43,7 @@ def url_of(nodes: list[RedisServer], quarantine: float | None = 0) -> str:
 
 def has_all(lock: fencedlock.RLock | fencedlock.Lock, nodes: list[RedisServer]) -> bool:
     """Return True if these servers have granted the lock, and count for its holder."""
-    (claim,) = re.findall(r"owner=\S+/(\w+) ", repr(lock))
+    (claim,) = re.findall(r"owner=\S+/(\S+) ", repr(lock))
     owners = []
     for node in nodes:
         with fencedlock.connect(node.url) as alone:
