@@ -7,12 +7,16 @@ with every acquire request.
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import AbstractContextManager
 
 from fencedlock._platform.interrupts import make_mutex
 
 SLACK_US = 1_000_000
 """The tolerance for the estimate of the server time, which is off by at most one round trip."""
+
+MAX_LIFTED = 10_000
+"""The most locks with a floor of their own. After the clock was set back, every lock gets one."""
 
 
 class Floors:
@@ -27,16 +31,18 @@ class Floors:
     those tokens would issue them again. The offset is not relative to the server's clock, because
     the server that takes over in a failover may have a different time.
 
-    Any thread may raise ``of_all`` and ``of_lifted``, under ``_mutex``. The mutex is reentrant,
-    because a signal handler may acquire a lock meanwhile. Reading needs no mutex.
+    Any thread may change the fields, under ``_mutex``. The mutex is reentrant, because a signal
+    handler may acquire a lock meanwhile. Reading needs no mutex.
     """
 
-    __slots__ = ("_mutex", "of_all", "of_lifted")
+    __slots__ = ("_mutex", "_uses", "of_all", "of_lifted")
 
     def __init__(self) -> None:
         self.of_all: int = 0
         self.of_lifted: dict[str, int] = {}
         """For each lifted lock, how many µs its tokens are ahead of the local clock."""
+        self._uses: Counter[str] = Counter()
+        """How many tokens of each lifted lock were recorded."""
         self._mutex: AbstractContextManager[bool] = make_mutex()
 
     def inherited(self) -> Floors:
@@ -47,6 +53,7 @@ class Floors:
         made = Floors()
         made.of_all = self.of_all
         made.of_lifted = self.of_lifted
+        made._uses = self._uses
         return made
 
     def saw(self, name: str, token: int, server_us: int, local_us: int) -> None:
@@ -55,7 +62,24 @@ class Floors:
             self.lift_all(token)
         else:
             with self._mutex:
+                if name not in self.of_lifted and len(self.of_lifted) >= MAX_LIFTED:
+                    self._make_room()
                 self.of_lifted[name] = max(self.of_lifted.get(name, 0), token - local_us)
+                self._uses[name] += 1
+
+    def _make_room(self) -> None:
+        """Keep the quarter of the floors that is furthest ahead, and the most used quarter.
+
+        New names that are ahead only because the clock was set back are all about equally far
+        ahead, and are rarely used again. The dropped floors must not raise ``of_all``, because some
+        of them may come from ``raise_floor``.
+        """
+        lifted = self.of_lifted.copy()
+        furthest = sorted(lifted, key=lifted.__getitem__)[-MAX_LIFTED // 4 :]
+        most_used = sorted(lifted, key=self._uses.__getitem__)[-MAX_LIFTED // 4 :]
+        for name in lifted.keys() - {*furthest, *most_used}:
+            self._uses.pop(name, None)
+            self.of_lifted.pop(name, None)
 
     def lift_all(self, token: int) -> None:
         """Raise the floor of all locks to at least this token."""

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._backends import floors
 from fencedlock._backends.redis.scripts import lock_key
 from tests.support.fixture_types import Connect, NewRedis
 from tests.support.proxy import HOLD_AND_CUT, Proxy
@@ -101,3 +102,25 @@ def test_a_repeated_release_reports_a_grant_that_the_server_has_rolled_back(
     with pytest.raises(fencedlock.LockLostError):
         held.release()
     assert wire.held
+
+
+def test_a_raised_floor_survives_many_new_names_and_a_loss_of_data(
+    own_server: NewRedis, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(floors, "MAX_LIFTED", 20)
+    server = own_server()
+    client = connect(server.url)
+    client.raise_floor(fencedlock.FencingToken("raised", 2**52))
+    with client.RLock("raised") as before:
+        pass
+    ahead = int((time.time() + 3600) * 1e6)
+    with server.client() as raw:
+        raw.hset("fencedlock:high-water", "token", ahead)  # as after the clock was set back
+        for number in range(100):
+            with client.RLock(f"order/{number}") as token:
+                assert ahead < int(token) < 2**52
+        raw.flushall()
+    backend: Any = client._state.backend
+    assert len(backend.floors.of_lifted) <= 20
+    with client.RLock("raised") as after:
+        assert after > before
