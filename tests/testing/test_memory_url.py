@@ -6,6 +6,10 @@ import pickle
 import subprocess
 import sys
 
+import pytest
+
+import fencedlock
+from fencedlock._backends.memory import store
 from tests.support.fixture_types import Connect
 
 
@@ -27,3 +31,29 @@ def test_a_memory_lock_cannot_be_unpickled_in_another_process(connect: Connect) 
     lock = pickle.dumps(connect("memory://").RLock("x"))
     said = subprocess.run(command, input=lock, capture_output=True).stderr
     assert b"can't be passed to another process" in said
+
+
+def test_a_store_forgets_idle_names_and_nothing_else(
+    connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "MAX_NAMES", 50, raising=False)
+    client = connect("memory://", namespace=name)
+    client.raise_floor(fencedlock.FencingToken("raised", 2**52))
+    idle, held, broken = client.Lock("idle"), client.Lock("held"), client.Lock("broken")
+    with idle as first:
+        pass
+    held.acquire()
+    secret = held.detach()
+    with pytest.raises(fencedlock.LockLostError), broken:
+        client.force_release("broken")
+    for number in range(1000):
+        with client.RLock(f"order/{number}"):
+            pass
+    # A name whose token is from the current tick of the clock is not idle yet.
+    assert len(list(client._state.backend.lock_names(""))) < 500
+    with idle as second:  # The lock object is older than the record that it now uses.
+        assert second > first
+        assert not client.Lock("idle").acquire(blocking=False)
+    with broken, held.attaching(secret), client.Lock("raised") as token:
+        assert broken.abandoned
+        assert int(token) > 2**52

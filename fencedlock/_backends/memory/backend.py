@@ -40,7 +40,7 @@ class MemoryBackend(Backend):
 
     def bind_lock(self, name: str) -> MemoryLock:
         checked_name(name)
-        return MemoryLock(name, self.store.lock(name), self._session)
+        return MemoryLock(name, self.store, self._session)
 
     def keep_alive(
         self, claims: Sequence[Claim], timeout_seconds: float

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from fencedlock._backends.memory.store import StoredLock
+from fencedlock._backends.memory.store import Store, StoredLock
 from fencedlock._backends.memory.workers import refuse_in_worker
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.info import Detail, LockInfo
@@ -60,10 +60,14 @@ class MemoryLock:
     clients are notified afterwards, when the mutex of the store is no longer held.
     """
 
-    def __init__(self, name: str, stored: StoredLock, session: Session) -> None:
+    def __init__(self, name: str, store: Store, session: Session) -> None:
         self.name: str = name
-        self._stored = stored
+        self._store = store
         self._session = session
+
+    @property
+    def _stored(self) -> StoredLock:
+        return self._store.lock(self.name)
 
     def begin(self) -> Session:
         return self._session
@@ -71,9 +75,10 @@ class MemoryLock:
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         if not self._session.per_worker:
             refuse_in_worker(self.name)
-        if self._stored.grants or self._stored.queue:
+        stored = self._stored
+        if stored.grants or stored.queue:
             self._hand_off()
-        return self._stored.acquire(claim, join=join)
+        return self._store.acquire(self.name, claim, join=join)
 
     def renew(self, hold: Hold) -> RenewResponse:
         """Store the depth, the lease length and the remaining permits of a hold."""
@@ -86,9 +91,10 @@ class MemoryLock:
         return Renewed(now_seconds() + hold.lease_seconds)
 
     def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
-        if not self._stored.release(hold):
+        stored = self._stored
+        if not stored.release(hold):
             return NotOurs()
-        if self._stored.queue:
+        if stored.queue:
             self._hand_off()
         return RELEASED
 
@@ -110,7 +116,7 @@ class MemoryLock:
         return bool(ended)
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
-        self._stored.raise_floor(token)
+        self._store.raise_floor(self.name, token)
 
     def _hand_off(self, *, spare_recent: bool = False) -> None:
         """End the holds that are over, grant the lock to waiters, and notify those affected."""

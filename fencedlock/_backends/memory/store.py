@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import math
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import NamedTuple
 
 from fencedlock._core.claims import KEPT, Claim, Hold, HoldUpdate
@@ -35,6 +37,9 @@ from fencedlock._token import FencingToken, split_slot
 
 POLL_SECONDS = 0.05
 """How often a waiter checks whether the holder's thread has ended or its time is up."""
+
+MAX_NAMES = 10_000
+"""A store with this many names forgets an idle name for each new one."""
 
 _EXCLUSIVE_REQUEST = PermitRequest(WRITE)
 _EXCLUSIVE_ALLOCATION = Allocation(joined=0, limit=0, slots=())
@@ -263,6 +268,12 @@ class StoredLock:
             self._issued = max(self._issued, token)
             self._floor = max(self._floor, token)
 
+    def is_idle(self) -> bool:
+        """Return True if the next claim would get the same response from a new ``StoredLock``."""
+        if self._issued >= int(steady_unix_seconds() * 1e6):  # for example after raise_floor()
+            return False
+        return not (self.grants or self.queue or self._abandoned or self._abandoned_slots)
+
     def _holders(self) -> list[Holder]:
         return [grant.holder(owner) for owner, grant in self.grants.copy().items()]
 
@@ -360,26 +371,56 @@ class StoredLock:
 class Store:
     """The locks of one URL and namespace, and the keys that ``EtcdFence`` writes beside them.
 
-    Locks are only ever added, which needs no mutex. The module's mutex guards the keys.
+    The module's mutex guards the changes of both.
     """
 
     def __init__(self) -> None:
-        self._locks: dict[str, StoredLock] = {}
+        self._locks: OrderedDict[str, StoredLock] = OrderedDict()
+        """The least recently used lock comes first."""
         self._values: dict[bytes, bytes | None] = {}
         self._revision = 0
 
     def lock(self, name: str) -> StoredLock:
-        """Return the state of a name, and create it at the first use."""
-        return self._locks.setdefault(name, StoredLock(name))
+        """Return the state of a name. Do not keep it, because an idle name may be forgotten."""
+        with _mutex:
+            if name in self._locks:
+                self._locks.move_to_end(name)
+                return self._locks[name]
+            if len(self._locks) >= MAX_NAMES:
+                self._forget_oldest()
+            return self._locks.setdefault(name, StoredLock(name))
+
+    def _forget_oldest(self) -> None:
+        """Forget the two oldest names if they are idle. Two let the store shrink after a peak."""
+        for name in list(islice(self._locks, 2)):
+            stored = self._locks.get(name)
+            # The grants are read again, because a signal handler can run when is_idle() returns.
+            if stored is not None and stored.is_idle() and not stored.grants:
+                self._locks.pop(name, None)
+            elif name in self._locks:
+                self._locks.move_to_end(name)
+
+    def acquire(self, name: str, claim: Claim, *, join: bool) -> ClaimResponse:
+        """Call :meth:`StoredLock.acquire`, before another thread can forget the idle name."""
+        with _mutex:
+            return self.lock(name).acquire(claim, join=join)
+
+    def raise_floor(self, name: str, token: int) -> None:
+        """Call :meth:`StoredLock.raise_floor`, before another thread can forget the idle name."""
+        with _mutex:
+            self.lock(name).raise_floor(token)
 
     def names(self, prefix: str) -> list[str]:
-        """Return the names with this prefix that have been used."""
-        return [name for name in list(self._locks) if name.startswith(prefix)]
+        """Return the names with this prefix that the store remembers."""
+        with _mutex:
+            names = list(self._locks)
+        return [name for name in names if name.startswith(prefix)]
 
     def is_held_with(self, token: FencingToken) -> bool:
         """Return True if the token's lock is held with this token."""
         name, slot = split_slot(token.lock)
-        return name in self._locks and self._locks[name].is_held_with(token.value, slot)
+        stored = self._locks.get(name)
+        return stored is not None and stored.is_held_with(token.value, slot)
 
     def read(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it has none."""
