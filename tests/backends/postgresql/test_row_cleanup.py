@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import fencedlock
-from tests.backends.postgresql.calls import HOUR_US, WEEK_US
+from tests.backends.postgresql.calls import HOUR_US, NEVER_US, WEEK_US, Calls
 from tests.backends.postgresql.databases import Database
 from tests.backends.postgresql.helpers import age, names
 from tests.support.contenders import visit
@@ -68,6 +68,46 @@ def test_the_table_stays_small_with_names_that_are_used_once(
             visit(client.RLock(f"{number}.{batch}"))
         assert len(names(database)) <= 2 * 450
         age(database, HOUR_US)
+
+
+def test_each_new_name_removes_a_limited_number_of_idle_names(calls: Calls) -> None:
+    """The clock stands still, so no step may depend on a pause or on an earlier client."""
+    calls.connection.execute(
+        "INSERT INTO fencedlock.locks (key, era, until_us) "
+        "SELECT 'old' || n, 0, now_us FROM generate_series(1, 250) AS n, clock"
+    )
+    calls.connection.execute("UPDATE fencedlock.sweeps SET after_key = 'new'")
+    calls.step_clock(HOUR_US)
+    for number, left in enumerate([150, 50, 0]):
+        calls.call(
+            f"acquire_v1('{number}', NULL, 'c{number}', 'h', 'try', NULL, 9, 0, false, 9, NULL, 0, "
+            f"{NEVER_US})"
+        )
+        assert calls.rows("SELECT count(*) FROM fencedlock.locks WHERE key > 'old'") == [(left,)]
+
+
+def test_shared_and_kept_locks_are_removed_ten_minutes_after_they_become_free(
+    database: Database, connect: Connect
+) -> None:
+    client = connect(database.url())
+    for _ in range(20):  # enough for a row in the table releases
+        visit(client.Semaphore("permit", 2).permit())
+    visit(client.RWLock("reader").read)
+    visit(client.RWLock("writer").write)
+    lock = client.Lock("kept")
+    lock.acquire()
+    lock.release(keep=3600)
+    fencedlock.exclusive("at_least", at_least=3600, client=client)(lambda: None)()
+
+    def names_after(minutes: int) -> set[str]:
+        database.set_clock(60 * minutes)
+        visit(connect(database.url()).RLock(f"new{minutes}"))
+        return {name for name in names(database) if not name.startswith("new")}
+
+    assert names_after(5) == {"permit", "reader", "writer", "kept", "at_least"}
+    assert names_after(11) == names_after(65) == {"kept", "at_least"}
+    assert not database.sql("SELECT key FROM fencedlock.releases WHERE key LIKE '%permit'")
+    assert names_after(71) == set()
 
 
 @pytest.mark.slow

@@ -158,18 +158,51 @@ BEGIN
     RETURN l;
 END $$;
 
--- If it is due, examines the next 200 names and removes the idle ones.
+-- Removes those of these names that are still idle. The caller holds their mutexes and gates.
+-- Returns the highest token of the removed names, or NULL.
+CREATE OR REPLACE FUNCTION fencedlock.remove_idle_v1(p_keys text[], p_now_us bigint) RETURNS bigint
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    removed_keys text[];
+    highest bigint;
+BEGIN
+    WITH removed AS (
+        DELETE FROM fencedlock.locks WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM fencedlock.locks AS l WHERE key = ANY (p_keys) AND CASE
+                WHEN NOT fencedlock.is_idle_v1(l, p_now_us) THEN false
+                WHEN p_now_us < (SELECT max(until_us) FROM fencedlock.waiters WHERE key = l.key)
+                    THEN false
+                ELSE l.holders = 0 OR NOT EXISTS (
+                    SELECT FROM fencedlock.holders WHERE key = l.key AND (
+                        until_us > p_now_us - 604800000000 OR fencedlock.is_checked_v1(key, token)
+                    )
+                )
+            END
+            FOR UPDATE SKIP LOCKED
+        ))
+        RETURNING key, token
+    )
+    SELECT array_agg(key), max(token) INTO removed_keys, highest FROM removed;
+    DELETE FROM fencedlock.holders WHERE key = ANY (removed_keys);
+    DELETE FROM fencedlock.waiters WHERE key = ANY (removed_keys);
+    DELETE FROM fencedlock.releases WHERE key = ANY (removed_keys);
+    RETURN highest;
+END $$;
+
+-- If a pass through the table is due or under way, examines its next names and removes the idle
+-- ones. Each step is short, because a caller waits for it.
 CREATE OR REPLACE FUNCTION fencedlock.sweep_v1() RETURNS trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     now_us bigint := fencedlock.now_v1();
     sweep fencedlock.sweeps;
-    l fencedlock.locks;
-    examined integer := 0;
+    examined integer;
+    idle_keys text[];
+    highest bigint;
 BEGIN
     SELECT * INTO sweep FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1;
-    -- A sweep is never planned for more than a minute ahead, unless the clock was set back.
-    IF sweep.due_us BETWEEN now_us AND now_us + 60000000
+    -- A sweep is never planned for later than after one pause, unless the clock was set back.
+    IF sweep.due_us - now_us BETWEEN 1 AND 60000000
         OR NOT pg_try_advisory_xact_lock(fencedlock.mutex_v1('sweep'))
     THEN
         RETURN NULL;
@@ -185,40 +218,26 @@ BEGIN
         END IF;
         sweep := ROW(0, '', 0, 0);
     END IF;
-    FOR l IN
-        SELECT * FROM fencedlock.locks WHERE key > sweep.after_key
-        ORDER BY key LIMIT 200
-    LOOP
-        examined := examined + 1;
-        sweep.after_key := l.key;
-        CONTINUE WHEN NOT fencedlock.is_idle_v1(l, now_us);
-        CONTINUE WHEN NOT pg_try_advisory_xact_lock(fencedlock.mutex_v1(l.key));
-        CONTINUE WHEN NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key));
-        SELECT * INTO l FROM fencedlock.locks WHERE key = l.key AND era = l.era
-        FOR UPDATE SKIP LOCKED;
-        CONTINUE WHEN NOT FOUND OR NOT fencedlock.is_idle_v1(l, now_us);
-        CONTINUE WHEN EXISTS (
-            SELECT FROM fencedlock.waiters WHERE key = l.key AND until_us > now_us
-        );
-        CONTINUE WHEN l.holders > 0 AND EXISTS (
-            SELECT FROM fencedlock.holders WHERE key = l.key AND (
-                until_us > now_us - 604800000000 OR fencedlock.is_checked_v1(key, token)
-            )
-        );
-        DELETE FROM fencedlock.holders WHERE key = l.key;
-        DELETE FROM fencedlock.waiters WHERE key = l.key;
-        DELETE FROM fencedlock.releases WHERE key = l.key;
-        DELETE FROM fencedlock.locks WHERE key = l.key AND era = l.era;
-        IF l.token > sweep.high_water THEN
-            sweep.high_water := l.token;
-            sweep.raised_us := now_us;
-        END IF;
-    END LOOP;
-    IF examined < 200 THEN  -- the end of the table: start again in a minute
+    SELECT count(*), max(key), array_agg(key) FILTER (
+        WHERE CASE WHEN is_idle THEN
+            pg_try_advisory_xact_lock(fencedlock.mutex_v1(key))
+            AND pg_try_advisory_xact_lock(fencedlock.gate_v1(key))
+        END
+    ) INTO examined, sweep.after_key, idle_keys FROM (
+        SELECT key, fencedlock.is_idle_v1(l, now_us) AS is_idle FROM fencedlock.locks AS l
+        WHERE key > sweep.after_key ORDER BY key LIMIT 100
+    ) AS step;
+    IF idle_keys IS NOT NULL THEN
+        highest := fencedlock.remove_idle_v1(idle_keys, now_us);
+    END IF;
+    IF highest > sweep.high_water THEN
+        sweep.high_water := highest;
+        sweep.raised_us := now_us;
+    END IF;
+    sweep.due_us := now_us;
+    IF examined < 100 THEN  -- the end of the table
         sweep.after_key := '';
         sweep.due_us := now_us + 60000000;
-    ELSE
-        sweep.due_us := now_us + 20000;
     END IF;
     INSERT INTO fencedlock.sweeps SELECT sweep.*;
     RETURN NULL;
