@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from importlib import resources
+
+from fencedlock._backends.postgresql import constants
 
 GRANTS = (
     "GRANT USAGE ON SCHEMA fencedlock TO {role}; "
@@ -35,6 +38,7 @@ _FILES = (
 _SCRIPT = "\n".join(
     [(resources.files(__package__) / "sql" / file).read_text("ascii") for file in _FILES]
 )
+_SCRIPT = re.sub(r"\{([A-Z_]+)\}", lambda name: str(getattr(constants, name[1])), _SCRIPT)
 
 DDL: str = f"""\
 DO $fencedlock$

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 import fencedlock
+from fencedlock._backends.postgresql import constants
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._cli import main
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
@@ -56,6 +59,13 @@ def test_many_processes_start_on_an_empty_database(case: str, new_database: NewD
     command = [sys.executable, "-c", START_TOGETHER, *urls]
     assert subprocess.run(command, capture_output=True, text=True, cwd=ROOT).stderr == ""
     assert database.sql("SELECT count(*) FROM fencedlock.locks") == [STARTERS]
+
+
+def test_the_sql_has_no_long_number_without_a_name() -> None:
+    files = Path(constants.__file__).parent.glob("sql/*.sql")
+    sql = re.sub("--.*", "", "".join(file.read_text() for file in files))
+    assert "CREATE TABLE" in sql
+    assert not re.findall(r"\b\d{4,}", sql)
 
 
 def grants_in_error(client: fencedlock.Client, words: str) -> str:

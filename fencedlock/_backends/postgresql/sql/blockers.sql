@@ -3,7 +3,7 @@
 -- The number of the advisory lock that a checked transaction holds in shared mode until it ends,
 -- and that a grant must get.
 CREATE OR REPLACE FUNCTION fencedlock.gate_v1(p_key text) RETURNS bigint LANGUAGE sql AS $$
-    SELECT pg_catalog.hashtextextended(p_key COLLATE pg_catalog."C", 1734440037)
+    SELECT pg_catalog.hashtextextended(p_key COLLATE pg_catalog."C", {GATE_SEED})
 $$;
 
 -- The same for one token of a shared lock. The last hold with that token must get it to be removed.
@@ -72,7 +72,7 @@ BEGIN
     SELECT token, count(*) = 1
     FROM fencedlock.blockers LEFT JOIN pg_locks AS backend
         ON backend.pid = blockers.pid AND backend.mode = 'ExclusiveLock'
-        AND backend.transactionid::text = mod(p_transaction, 4294967296)::text
+        AND backend.transactionid::text = mod(p_transaction, {TRANSACTION_IDS})::text
     WHERE key = p_key
     GROUP BY token HAVING bool_or(backend.transactionid IS NOT NULL);
 END $$;
@@ -131,9 +131,9 @@ BEGIN
         END;
     END LOOP;
     -- A session ends a moment later. A caller that tries only once should still get the lock.
-    FOR attempt IN 1..20 LOOP
+    FOR attempt IN 1..{TERMINATION_POLLS} LOOP
         EXIT WHEN NOT has_signalled;
-        PERFORM pg_sleep(0.005);
+        PERFORM pg_sleep({END_POLL_SECONDS});
         IF pg_try_advisory_xact_lock(p_gate) THEN
             RETURN true;
         END IF;

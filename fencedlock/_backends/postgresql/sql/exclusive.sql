@@ -76,7 +76,7 @@ BEGIN
         WHERE ctid = (
             SELECT ctid FROM fencedlock.locks
             WHERE ctid = l.ctid AND kind = 'lock' AND NOT abandoned
-                AND tombstones_until_us < p_now_us AND grants < 99
+                AND tombstones_until_us < p_now_us AND grants + 1 < {GRANTS_PER_ROW}
                 AND greatest(token, floor, p_floor) < p_now_us + ahead_us
             FOR UPDATE SKIP LOCKED
         )

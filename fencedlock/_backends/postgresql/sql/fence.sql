@@ -85,7 +85,7 @@ BEGIN
         RETURN fencedlock.now_v1();
     END IF;
     -- At higher levels, the transaction does not see the renewals since its beginning.
-    RETURN date_part('epoch', transaction_timestamp()) * 1000000;
+    RETURN date_part('epoch', transaction_timestamp()) * {US_PER_SECOND};
 END $$;
 
 -- The part of check_v1 for an exclusive lock. Returns two columns of the hold.
@@ -156,7 +156,7 @@ BEGIN
         ELSIF p_granted_in = p_checked_in THEN
             RAISE 'the caller has checked the lock in another transaction' USING ERRCODE = 'FL004';
         END IF;
-        PERFORM pg_sleep(0.005);
+        PERFORM pg_sleep({END_POLL_SECONDS});
     END LOOP;
 END $$;
 
@@ -183,11 +183,15 @@ BEGIN
     END IF;
     -- The server can't tell a frozen holder from a slow one, so its limit is generous if a waiter
     -- can tell. It still frees the rows of a frozen holder whose lock nobody wants.
-    idle_ms := hold.lease_us / 1000 + 1;
+    idle_ms := hold.lease_us / {US_PER_MS} + 1;
     IF fencedlock.can_be_terminated_v1() THEN
-        idle_ms := greatest(hold.lease_us / 100, 300000);
+        idle_ms := greatest(
+            hold.lease_us * {IDLE_TIMEOUT_LEASES} / {US_PER_MS}, {MIN_IDLE_TIMEOUT_MS}
+        );
     END IF;
-    idle_ms := least(idle_ms, nullif(date_part('epoch', own_limit) * 1000, 0), 2000000000);
+    idle_ms := least(
+        idle_ms, nullif(date_part('epoch', own_limit) * {MS_PER_SECOND}, 0), {MAX_IDLE_TIMEOUT_MS}
+    );
     PERFORM set_config('idle_in_transaction_session_timeout', idle_ms::text, true);
     PERFORM set_config('fencedlock.passed', txid_current()::text, true);  -- for protect()
     RETURN txid_current();

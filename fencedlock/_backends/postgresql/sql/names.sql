@@ -29,18 +29,17 @@ BEGIN
     RETURN l;
 END $$;
 
--- Moves a full column released to the table releases, where it stays for at least 30 s. Returns an
--- empty array.
+-- Moves a full column released to the table releases, and trims the table. Returns an empty array.
 CREATE OR REPLACE FUNCTION fencedlock.archive_v1(p_key text, p_released bigint[])
 RETURNS bigint[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    kept_us CONSTANT bigint := 30000000;
     now_us bigint := fencedlock.now_v1();
     last_us bigint := (SELECT max(at_us) FROM fencedlock.releases WHERE key = p_key);
 BEGIN
     -- The lower bound skips the deleted rows that an old snapshot keeps in the index.
     DELETE FROM fencedlock.releases
-    WHERE key = p_key AND at_us BETWEEN last_us - kept_us AND now_us - kept_us;
+    WHERE key = p_key
+        AND at_us BETWEEN last_us - {RELEASES_KEPT_US} AND now_us - {RELEASES_KEPT_US};
     INSERT INTO fencedlock.releases VALUES (p_key, greatest(now_us, last_us + 1), p_released);
     RETURN '{}';
 END $$;
@@ -50,7 +49,7 @@ CREATE OR REPLACE FUNCTION fencedlock.with_release_v1(
     p_key text, p_released bigint[], p_grant bigint
 ) RETURNS bigint[] LANGUAGE sql AS $$
     SELECT pg_catalog.array_append(
-        CASE WHEN p_released[16] IS NULL THEN p_released
+        CASE WHEN p_released[{RELEASES_PER_ROW}] IS NULL THEN p_released
             ELSE fencedlock.archive_v1(p_key, p_released) END,
         p_grant
     )
@@ -89,7 +88,7 @@ END $$;
 CREATE OR REPLACE FUNCTION fencedlock.save_v1(l fencedlock.locks) RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF l.grants < 100 THEN
+    IF l.grants < {GRANTS_PER_ROW} THEN
         -- This sets no key column, so a check with an older snapshot still passes after a renewal.
         UPDATE fencedlock.locks SET
             grants = l.grants, token = l.token, claim = l.claim,
@@ -174,7 +173,8 @@ BEGIN
                     THEN false
                 ELSE l.holders = 0 OR NOT EXISTS (
                     SELECT FROM fencedlock.holders WHERE key = l.key AND (
-                        until_us > p_now_us - 604800000000 OR fencedlock.is_checked_v1(key, token)
+                        until_us > p_now_us - {ABANDONED_IDLE_US}
+                        OR fencedlock.is_checked_v1(key, token)
                     )
                 )
             END
@@ -202,7 +202,7 @@ DECLARE
 BEGIN
     SELECT * INTO sweep FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1;
     -- A sweep is never planned for later than after one pause, unless the clock was set back.
-    IF sweep.due_us - now_us BETWEEN 1 AND 60000000
+    IF sweep.due_us - now_us BETWEEN 1 AND {SWEEP_PAUSE_US}
         OR NOT pg_try_advisory_xact_lock(fencedlock.mutex_v1('sweep'))
     THEN
         RETURN NULL;
@@ -225,7 +225,7 @@ BEGIN
         END
     ) INTO examined, sweep.after_key, idle_keys FROM (
         SELECT key, fencedlock.is_idle_v1(l, now_us) AS is_idle FROM fencedlock.locks AS l
-        WHERE key > sweep.after_key ORDER BY key LIMIT 100
+        WHERE key > sweep.after_key ORDER BY key LIMIT {SWEEP_STEP_ROWS}
     ) AS step;
     IF idle_keys IS NOT NULL THEN
         highest := fencedlock.remove_idle_v1(idle_keys, now_us);
@@ -235,9 +235,9 @@ BEGIN
         sweep.raised_us := now_us;
     END IF;
     sweep.due_us := now_us;
-    IF examined < 100 THEN  -- the end of the table
+    IF examined < {SWEEP_STEP_ROWS} THEN  -- the end of the table
         sweep.after_key := '';
-        sweep.due_us := now_us + 60000000;
+        sweep.due_us := now_us + {SWEEP_PAUSE_US};
     END IF;
     INSERT INTO fencedlock.sweeps SELECT sweep.*;
     RETURN NULL;
@@ -253,8 +253,8 @@ DO $$ BEGIN
     END IF;
 END $$;
 
--- A name is idle ten minutes after its release. If its last hold was abandoned, the next holder
--- should learn that, so it stays for a week. A name whose floor was raised above the clock stays.
+-- A name is idle some time after its release. If its last hold was abandoned, the next holder
+-- should learn that, so it stays longer. A name whose floor was raised above the clock stays.
 CREATE OR REPLACE FUNCTION fencedlock.is_idle_v1(l fencedlock.locks, p_now_us bigint)
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -264,8 +264,8 @@ BEGIN
         idle_us := abs(idle_us);  -- It may have been released while the clock was ahead.
     END IF;
     RETURN l.ahead_us = 0 AND idle_us > CASE
-        WHEN coalesce(l.claim <> 'kept', l.abandoned) THEN 604800000000
-        WHEN l.holders > 0 OR l.abandoned_slots IS NOT NULL THEN 604800000000
-        ELSE 600000000
+        WHEN coalesce(l.claim <> 'kept', l.abandoned) THEN {ABANDONED_IDLE_US}
+        WHEN l.holders > 0 OR l.abandoned_slots IS NOT NULL THEN {ABANDONED_IDLE_US}
+        ELSE {IDLE_US}
     END;
 END $$;

@@ -16,8 +16,8 @@ BEGIN
     INTO l FROM fencedlock.locks
     WHERE ctid = (SELECT ctid FROM fencedlock.locks WHERE key = p_key ORDER BY era DESC LIMIT 1)
         AND kind = 'semaphore' AND permits < p_limit AND queue_from IS NULL
-        AND abandoned_slots IS NULL AND tombstones_until_us < p_now_us AND grants < 99
-        AND greatest(token, floor, p_floor) < p_now_us + ahead_us
+        AND abandoned_slots IS NULL AND tombstones_until_us < p_now_us
+        AND grants + 1 < {GRANTS_PER_ROW} AND greatest(token, floor, p_floor) < p_now_us + ahead_us
         AND (holders = 0 OR p_now_us BETWEEN until_us AND soonest_us - 1)
     FOR NO KEY UPDATE NOWAIT;
     IF NOT FOUND THEN
@@ -35,7 +35,8 @@ BEGIN
         holders = holders + 1, permits = permits + 1, last_limit = p_limit,
         taken = overlay(taken PLACING B'1' FROM l.slot + 1),
         soonest_us = least(soonest_us, p_now_us + p_lease_us),
-        clients = CASE WHEN client = ANY (clients) THEN clients ELSE client || clients[1:15] END
+        clients = CASE WHEN client = ANY (clients) THEN clients
+            ELSE client || clients[1:{CLIENTS_PER_ROW} - 1] END
     WHERE ctid = l.ctid;
     IF p_is_durable THEN
         PERFORM fencedlock.make_durable_v1();

@@ -29,7 +29,7 @@ BEGIN
     ) RETURNING * INTO w;
     IF w.bell IS NULL AND w.until_us > fencedlock.now_v1() THEN  -- Its client's next waiter polls.
         UPDATE fencedlock.waiters
-        SET turn_until_us = greatest(turn_until_us, fencedlock.now_v1() + 1000000) WHERE ctid = (
+        SET turn_until_us = greatest(turn_until_us, fencedlock.now_v1() + {TURN_US}) WHERE ctid = (
             SELECT ctid FROM fencedlock.waiters WHERE key = w.key AND ticket > w.ticket
                 AND split_part(claim, '/', 1) = split_part(p_claim, '/', 1)
             ORDER BY ticket LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
@@ -92,7 +92,7 @@ BEGIN
     END IF;
     RETURN w.permit_limit < w.permits + (
         SELECT coalesce(sum(permits), 0) FROM fencedlock.holders
-        WHERE key = w.key AND since_us <= greatest(w.ticket, fencedlock.now_v1() - 5000000)
+        WHERE key = w.key AND since_us <= greatest(w.ticket, fencedlock.now_v1() - {LONG_HOLD_US})
     );
 END $$;
 
@@ -121,10 +121,9 @@ BEGIN
             PERFORM fencedlock.remove_waiter_v1(w.claim);
             CONTINUE;
         ELSIF NOT fencedlock.is_listening_v1(w.bell) THEN
-            -- A turn is never longer than 3 s, unless the clock was set back.
             CONTINUE WHEN w.bell IS NOT NULL OR split_part(w.claim, '/', 1) = ANY (silent_clients);
             PERFORM FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
-                AND (turn_until_us - now_us BETWEEN 0 AND 3000000 OR claim = p_caller.claim)
+                AND (turn_until_us - now_us BETWEEN 0 AND {MAX_TURN_US} OR claim = p_caller.claim)
                 AND split_part(claim, '/', 1) = split_part(w.claim, '/', 1) ORDER BY ticket LIMIT 1;
             IF NOT FOUND THEN
                 silent_clients := silent_clients || split_part(w.claim, '/', 1);
@@ -176,7 +175,7 @@ BEGIN
     END LOOP;
     -- Nobody is notified when a turn, a lease or a checked transaction ends. If that can happen
     -- soon, the next waiter is woken too. It then polls until it knows when the next lease ends.
-    IF wait_us < 10000000 THEN  -- No waiter has a longer ttl_us.
+    IF wait_us < {MAX_WAITER_TTL_US} THEN
         w := fencedlock.sleeper_v1(l.key, next_ticket, wait_us);
         IF w.claim IS NOT NULL THEN
             RETURN NEXT w;
@@ -232,17 +231,25 @@ BEGIN
             greatest((r.now_us - l.queue_from) / (count(*) + 1), idle_us) / 2
         INTO ahead, step_us FROM (
             SELECT ticket FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
-                AND r.min_poll_us IS NOT NULL ORDER BY ticket LIMIT 200
+                AND r.min_poll_us IS NOT NULL ORDER BY ticket LIMIT {MAX_COUNTED_WAITERS}
         ) AS queue;
-        step_us := least(CASE WHEN own_bell IS NULL THEN greatest(step_us, 1000) END, 10000);
-        poll_us := least(step_us, 3000) + step_us * ahead;
-        poll_us := least(greatest(poll_us, least(idle_us / 10, 250000), r.min_poll_us), 1500000);
+        step_us := least(
+            CASE WHEN own_bell IS NULL THEN greatest(step_us, {MIN_POLL_STEP_US}) END,
+            {MAX_POLL_STEP_US}
+        );
+        poll_us := greatest(
+            least(step_us, {MAX_FIRST_POLL_US}) + step_us * ahead,
+            least(idle_us / {QUIET_POLL_DIVISOR}, {MAX_QUIET_POLL_US}),
+            r.min_poll_us
+        );
+        poll_us := least(poll_us, {MAX_POLL_US});
     END IF;
-    turn_end_us := CASE WHEN own_bell IS NULL THEN r.now_us + poll_us + 1000000 END;
+    turn_end_us := CASE WHEN own_bell IS NULL THEN r.now_us + poll_us + {TURN_US} END;
     -- Most polls write nothing.
     IF own.claim IS NULL OR own.bell IS DISTINCT FROM own_bell OR own.permit_limit <> r.permit_limit
-        OR turn_end_us - own.turn_until_us NOT BETWEEN 0 AND 300000
-        OR own.until_us - r.now_us NOT BETWEEN r.waiter_ttl_us * 9 / 10 AND r.waiter_ttl_us
+        OR turn_end_us - own.turn_until_us NOT BETWEEN 0 AND {TURN_SLACK_US}
+        OR own.until_us - r.now_us
+            NOT BETWEEN r.waiter_ttl_us * {FRESH_TTL_PERCENT} / 100 AND r.waiter_ttl_us
     THEN
         IF own.claim IS NOT NULL THEN  -- as in save_v1
             PERFORM FROM fencedlock.waiters WHERE claim = r.claim FOR NO KEY UPDATE NOWAIT;

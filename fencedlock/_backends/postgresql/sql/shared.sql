@@ -44,7 +44,7 @@ BEGIN
         l.taken := set_bit(l.taken, slot, 1);
     END LOOP;
     IF (client = ANY (l.clients)) IS NOT TRUE THEN
-        l.clients := client || l.clients[1:15];
+        l.clients := client || l.clients[1:{CLIENTS_PER_ROW} - 1];
     END IF;
     RETURN l;
 END $$;

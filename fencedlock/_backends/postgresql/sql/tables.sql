@@ -3,7 +3,8 @@
 --
 -- Each operation on a lock is one call of a function, and leaves no state in its session. The names
 -- of the functions end in the format that they implement (see version.sql). Times and durations are
--- in microseconds, and times are counted from 1970 by the server's clock.
+-- in microseconds, and times are counted from 1970 by the server's clock. A name in braces
+-- stands for a number from constants.py.
 --
 -- Nothing depends on the caller's search_path. A function sets its own, or qualifies every name if
 -- it must stay inlinable. schema.py sets the search_path for this script.

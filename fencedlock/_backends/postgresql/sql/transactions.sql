@@ -2,15 +2,15 @@
 
 CREATE OR REPLACE FUNCTION fencedlock.now_v1() RETURNS bigint LANGUAGE sql AS $$
     SELECT CAST(
-        pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) OPERATOR(pg_catalog.*) 1000000
-        AS bigint
+        pg_catalog.date_part('epoch', pg_catalog.clock_timestamp())
+        OPERATOR(pg_catalog.*) {US_PER_SECOND} AS bigint
     )
 $$;
 
 -- The number of the advisory lock that serializes the operations on a name. It is held only until
 -- the end of the operation's own transaction.
 CREATE OR REPLACE FUNCTION fencedlock.mutex_v1(p_key text) RETURNS bigint LANGUAGE sql AS $$
-    SELECT pg_catalog.hashtextextended(p_key COLLATE pg_catalog."C", 1717923427)
+    SELECT pg_catalog.hashtextextended(p_key COLLATE pg_catalog."C", {MUTEX_SEED})
 $$;
 
 -- Begins an operation, and waits for the other operations on the same name. Returns the time.
@@ -18,8 +18,9 @@ CREATE OR REPLACE FUNCTION fencedlock.begin_v1(p_key text, p_deadline_us bigint)
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     ignored text;  -- an assignment is much faster than PERFORM
-    spent_us bigint := date_part('epoch', clock_timestamp() - statement_timestamp()) * 1000000;
-    patience_ms bigint := (p_deadline_us - fencedlock.now_v1() - spent_us) / 2000;
+    spent_us bigint :=
+        date_part('epoch', clock_timestamp() - statement_timestamp()) * {US_PER_SECOND};
+    patience_ms bigint := (p_deadline_us - fencedlock.now_v1() - spent_us) / (2 * {US_PER_MS});
 BEGIN
     IF coalesce(current_setting('fencedlock.commit', true), '') = '' THEN
         -- At a higher level, the snapshot would be older than the mutex.
@@ -34,7 +35,9 @@ BEGIN
     END IF;
     -- All operations of a request together wait for half of its time. Its client then learns that
     -- a name is blocked, instead of concluding that the server is down.
-    ignored := set_config('lock_timeout', least(greatest(patience_ms, 1), 60000)::text, true);
+    ignored := set_config(
+        'lock_timeout', least(greatest(patience_ms, 1), {MAX_LOCK_TIMEOUT_MS})::text, true
+    );
     PERFORM fencedlock.check_format_v1() FROM fencedlock.format WHERE format <> 1;  -- saves a call
     ignored := pg_advisory_xact_lock(fencedlock.mutex_v1(p_key))::text;
     RETURN fencedlock.now_v1();

@@ -1,7 +1,7 @@
 -- The schema and its version. This is the beginning of the block in schema.py.
 --
 -- format    increases if older clients must no longer use the schema
--- revision  increases with each release that changes any file in this folder
+-- revision  increases with each release that changes any file in this folder, or constants.py
 --
 -- The format is a view, so that replacing it waits for all transactions that have checked it, and
 -- all later ones see the new number, whatever their snapshot. The revision is a function, because
