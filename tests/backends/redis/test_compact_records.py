@@ -48,6 +48,8 @@ def test_the_record_of_a_task_is_compact_and_names_its_process(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    task_name = task_name[: owners.MAX_TASK_NAME]
+
     async def hold() -> None:
         async with fencedlock.asyncio.RLock(name, client=client):
             assert is_compact(server, name)
@@ -60,7 +62,7 @@ def test_the_record_of_a_task_is_compact_and_names_its_process(
                     pass
 
     async def main() -> None:
-        await asyncio.create_task(hold(), name=task_name[: owners.MAX_TASK_NAME])
+        await asyncio.create_task(hold(), name=task_name)
 
     on_host(monkeypatch, host, lambda: asyncio.run(main()))
 
