@@ -13,6 +13,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from fencedlock._backends.postgresql.constants import IDLE_US, SWEEP_PAUSE_US
 from fencedlock._backends.redis import scripts
 from tests.tools.faults import plants
 from tests.tools.faults.history import OK, History
@@ -20,12 +21,8 @@ from tests.tools.faults.history import OK, History
 WINDOW_SECONDS = 0.1
 
 MIN_IDLE_SECONDS = 1.0
-MAX_IDLE_SECONDS = 60.0
+MAX_IDLE_SECONDS = scripts.IDLE_SECONDS
 """The library's own time on a single Redis server."""
-
-SQL_IDLE_US = 600_000_000
-SQL_SWEEP_US = 60_000_000
-"""The numbers in PostgreSQL's SQL for the life of a released row, and between two sweeps."""
 
 WIPES = ("wipe-server", "wipe-some")
 """The names of faults that remove records before their time."""
@@ -73,8 +70,8 @@ def shorten_on_redis(idle_seconds: float) -> None:
 
 def shortened_ddl(ddl: str, idle_seconds: float) -> str:
     """Return PostgreSQL's SQL with this life for released rows, and sweeps to match."""
-    factor = 1e6 * idle_seconds / SQL_IDLE_US
-    numbers = re.compile(rf"\b({SQL_IDLE_US}|{SQL_SWEEP_US})\b")
+    factor = 1e6 * idle_seconds / IDLE_US
+    numbers = re.compile(rf"\b({IDLE_US}|{SWEEP_PAUSE_US})\b")
     assert len(set(numbers.findall(ddl))) == 2, "the times in the SQL have changed"
     return numbers.sub(lambda match: str(round(factor * int(match[0]))), ddl)
 
