@@ -66,6 +66,7 @@ def _binder(signature: inspect.Signature) -> Callable[[tuple[Any, ...], _Argumen
     named = [p for p in every.values() if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
     positional = [p.name for p in named if p.kind is p.POSITIONAL_OR_KEYWORD]
     defaults = {p.name: p.default for p in named if p.default is not p.empty}
+    # None rules out the fast path if there is *args, **kwargs or a positional-only parameter.
     names = frozenset(every) if len(named) == len(every) else None
 
     def bind(args: tuple[Any, ...], kwargs: _Arguments) -> _Arguments:
