@@ -243,8 +243,9 @@ def can_pass(error: FencedLockError) -> bool:
 class Run:
     """One call of ``run``.
 
-    Only that call changes the term, and anybody may call :meth:`stop`. There is no mutex, because a
-    signal handler may stop the run at any time.
+    Only that call changes the term, and anybody may call :meth:`stop`.
+
+    Interrupts: reentrant. There is no mutex.
     """
 
     def __init__(self) -> None:
@@ -284,8 +285,9 @@ _Term = TypeVar("_Term", bound=BaseTerm)
 class Candidacy(Generic[_Term]):
     """What one election object knows about its latest term and its calls of ``run``.
 
-    Any thread, task or signal handler changes the fields, in single operations. There is no mutex,
-    because a signal handler that resigns could never acquire a mutex that its own thread holds.
+    Any thread or task changes the fields, in single operations.
+
+    Interrupts: reentrant. There is no mutex, so that resigning never waits for its own thread.
     """
 
     def __init__(self, spec: LockSpec) -> None:

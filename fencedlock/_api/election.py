@@ -132,7 +132,7 @@ class Term(BaseTerm, ObjectOwnedLock):
         try:
             self._handle.enter_thread(self._handle.own_hold(), current_owner().take_statement(self))
             self._handle.begin_statement()
-        except BaseException:  # an interrupt, after which Python does not call __exit__
+        except BaseException:  # Interrupts: finish later. Python will not call __exit__.
             hold = self._handle.settings.latest
             if hold is not None and hold.state in ACTIVE_STATES:
                 hold.state = RELEASED_STATE
@@ -313,7 +313,8 @@ class Election(BaseElection[Term]):
                             run.stopped.wait(refusals.failed(error))
                         elif not handle_of(term).explains(error):
                             raise
-            except BaseException:  # an interrupt may have come before the with statement began
+            except BaseException:
+                # Interrupts: finish later. The with statement may not have begun.
                 hold = None if term is None else term._handle.settings.latest  # noqa: SLF001
                 if term is not None and hold is not None and hold.state in ACTIVE_STATES:
                     hold.state = RELEASED_STATE

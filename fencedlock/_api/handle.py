@@ -179,7 +179,7 @@ class Handle:
                 return self.acquire(timeout_seconds, cancel)  # it is nested in the new client
             return acquire(settings, owner, timeout_seconds, cancel, detached)
         finally:
-            if pin in pins:  # not unpin(), because a signal handler could interrupt a call
+            if pin in pins:  # Interrupts: no call. This is unpin(), inlined.
                 del pins[pin]
 
     def _settings_for(self, binding: Binding) -> HandleSettings:
@@ -489,7 +489,7 @@ class Handle:
         """Acquire the lock again after ``Condition.wait``, with its earlier depth."""
         owner = self.owner()
         self._acquire_pinned(owner, FOR_EVER, None)
-        # No call may come before the enclosing with statements can find and release their levels.
+        # Interrupts: no call. The enclosing with statements must first get their levels back.
         settings = self.settings
         holds = settings.entry.holds
         hold = holds[owner.id] if owner.id in holds else self.own_hold()
@@ -619,8 +619,9 @@ class ObjectOwned(Handle):
     borrower: Owner | None = None
     """The thread or task that is running the decorated code to which the hold belongs.
 
-    Only that thread or task changes it. It may clear the field directly, because a signal handler
-    could interrupt a call.
+    Only that thread or task changes it.
+
+    Interrupts: no call. A cleanup may clear the field directly.
     """
 
     def __init__(
@@ -673,7 +674,7 @@ class ObjectOwned(Handle):
 
     def lend(self) -> None:
         """Let the caller reenter the hold, if there is one, until :meth:`take_back`."""
-        self.take_back()  # an interrupt may have prevented the last call
+        self.take_back()  # Interrupts: finish later. The last take_back() may not have run.
         hold = self.hold()
         if hold is not None:
             self.borrower = current_owner()

@@ -71,7 +71,7 @@ class Ledger(Generic[_Permit]):
         if len(self._entries) > 2 * self._swept_length:
             with STATE_MUTEX:
                 self._drop_interrupted()
-        # No call may follow, because an interrupted acquisition must not leave an entry behind.
+        # Interrupts: no call. This comes last, so that a failed acquisition leaves no entry.
         self._entries[hold] = _Entry(caller, permit, hold, statement)
 
     def take(

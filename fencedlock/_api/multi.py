@@ -150,7 +150,7 @@ def _end_all(pending: list[_T], end: Callable[[_T], object]) -> None:
             except FencedLockError as ours:
                 errors.append(ours)
     finally:
-        if pending:  # after an interrupt
+        if pending:  # Interrupts: finish later.
             _end_all(pending, end)
     raise_first(errors)
 
@@ -251,7 +251,7 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
             try:
                 self._group.unpin(pin)
                 _roll_back(levels, wait.deadline)
-            except BaseException:  # a second interrupt
+            except BaseException:  # Interrupts: finish later.
                 list(post_all)  # one call of C code passes the levels to their heartbeats
                 raise
             raise

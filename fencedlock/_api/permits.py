@@ -48,7 +48,7 @@ class PermitHandle(ObjectOwned):
         try:
             return self.acquire(seconds_to_wait(blocking, timeout), cancel)
         finally:
-            self._is_acquiring = False  # not a call, which a signal handler could interrupt
+            self._is_acquiring = False  # Interrupts: no call.
 
     def begin_acquiring(self) -> None:
         """Record that ``acquire`` has begun, or raise ConfigurationError if it may not begin."""

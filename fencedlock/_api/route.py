@@ -39,7 +39,8 @@ class Route:
         """A key for each acquisition in progress, which keeps the route from moving.
 
         :meth:`follow` adds the key. The acquisition deletes it when it has its hold or has failed.
-        It does so with a ``del`` statement, because a signal handler could interrupt a call.
+
+        Interrupts: no call. The acquisition uses a ``del`` statement.
         """
 
     def follow(self, pin: object = None) -> BaseClient:

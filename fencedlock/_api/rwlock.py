@@ -292,5 +292,6 @@ class RWLock(BaseRWLock):
             reading.inherit_lost_event(writing)
             self.write.release()
             self.read.acquire()
-            reading.replaces = writing.replaces or writing  # no call may come before this
+            # Interrupts: no call. This must directly follow the acquisition.
+            reading.replaces = writing.replaces or writing
         return reading.fencing_token

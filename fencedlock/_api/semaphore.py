@@ -336,7 +336,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
         try:
             entered = watches[0].hold if watches else None
             _release_all(self._take_back(1, entered))
-            watches.clear()  # after an interrupt before this line, the heartbeat releases
+            watches.clear()  # Interrupts: finish later. Until this line, the heartbeat releases.
         except FencedLockError as ours:
             if not add_as_note(ours, error):
                 raise

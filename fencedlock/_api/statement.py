@@ -1,13 +1,9 @@
-"""The ``with`` statement of a blocking lock, which survives exceptions from signal handlers.
+"""The ``with`` statement of a blocking lock, which releases even if ``__exit__`` never runs.
 
-A function that is written in Python can be interrupted at its very beginning, before it can catch
-anything. If that happened to an ordinary ``__exit__``, the thread would have left the statement,
-but the lock would stay held and its lease would be renewed for ever. ``threading.RLock`` does not
-have this problem, because it is written in C.
-
-Each statement therefore gets an ``__exit__`` of its own, which Python looks up before it enters the
-lock, and drops at the end of the statement whatever happens. If that ``__exit__`` is dropped
-without having run, a weak reference to it notifies the heartbeat, which releases the lock.
+Interrupts: finish later. Each statement gets an ``__exit__`` of its own, which Python looks up
+before it enters the lock, and drops at the end of the statement whatever happens. If that
+``__exit__`` is dropped without having run, a weak reference to it notifies the heartbeat, which
+releases the lock.
 
 Other code that looks up ``__exit__`` may drop it on purpose and keep the lock, as
 ``ExitStack.pop_all()`` allows. A wrong release is worse than a leaked lock, so only the instruction
@@ -38,7 +34,7 @@ from fencedlock._runtime.owners import Caller, Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, NotOwnedError
 
-# For cleanups that must not run Python code. Looking up a member of an enum can do that.
+# Interrupts: no call. Cleanups use these instead of looking up the members.
 ACTIVE_STATES = (LeaseState.HELD, LeaseState.UNKNOWN)
 RELEASED_STATE = LeaseState.RELEASED
 
@@ -151,9 +147,10 @@ def enter(
 ) -> FencingToken:
     """Begin the ``with`` statement of a lock, and return the token.
 
-    ``acquire`` gets the lock or raises an error, and defaults to the lock's own method. It must be
-    written in Python, because a signal handler can raise an exception when C code returns.
-    ``manager`` is the context manager of the statement, if that is not the lock itself.
+    ``acquire`` gets the lock or raises an error, and defaults to the lock's own method. ``manager``
+    is the context manager of the statement, if that is not the lock itself.
+
+    Interrupts: no call. ``acquire`` must be written in Python, so that its return is safe.
     """
     handle = lock._handle  # noqa: SLF001 - as in leave()
     owner = handle.owner()
@@ -161,13 +158,13 @@ def enter(
     watch = caller.take_statement(lock if manager is None else manager)
     (acquire or lock.acquire)()
     try:
-        # No call may come before the watch knows the hold.
+        # Interrupts: no call. The watch must first know the hold.
         holds = handle.settings.entry.holds
         hold = holds[owner.id] if owner.id in holds else handle.own_hold()
         if watch is not None:
             watch.hold = hold
         return handle.enter_thread(hold, watch)
-    except BaseException as error:  # an interrupt, after which Python does not call __exit__
+    except BaseException as error:  # Interrupts: finish later. Python will not call __exit__.
         leave(lock, [] if watch is None else [watch], None, error, None)
         raise
 
@@ -180,7 +177,7 @@ def acquire_watched(
     owner = handle.owner()
     if not lock.acquire(timeout=timeout, cancel=cancel):
         return False
-    holds = handle.settings.entry.holds  # no call may come before the watch knows the hold
+    holds = handle.settings.entry.holds  # Interrupts: no call. The watch must first know the hold.
     watch.hold = holds[owner.id] if owner.id in holds else handle.own_hold()
     return True
 
@@ -198,7 +195,7 @@ def acquire_and_finish(
     assert hold is not None
     try:
         finish()
-    except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
+    except BaseException:  # Interrupts: finish later.
         if hold.state in ACTIVE_STATES:
             hold.state = RELEASED_STATE
             handle.settings.state.scheduler.dropped(hold)
@@ -215,14 +212,14 @@ def leave(
 ) -> None:
     """End the ``with`` statement of a lock. See :meth:`WithStatement._leave`.
 
-    This releases exactly one level, wherever and however often a signal handler raises an
-    exception. If the level is still there at the end, the statement's watch keeps its hold, and the
-    heartbeat releases it.
+    Interrupts: finish later. This releases exactly one level, however often it is interrupted. If
+    the level is still there at the end, the statement's watch keeps its hold, and the heartbeat
+    releases it.
 
     ``entered`` is the hold that the statement has entered, and ``hold`` is the hold that the caller
     has now. They differ if the body has detached or lost its hold.
     """
-    handle = lock._handle  # noqa: SLF001 - a call of handle_of() could be interrupted
+    handle = lock._handle  # noqa: SLF001 - Interrupts: no call. This is handle_of(), inlined.
     entered = watches[0].hold if watches else None
     hold = None
     removed = None  # the number of levels that were removed before this release, once it is known

@@ -31,8 +31,9 @@ class Floors:
     those tokens would issue them again. The offset is not relative to the server's clock, because
     the server that takes over in a failover may have a different time.
 
-    Any thread may change the fields, under ``_mutex``. The mutex is reentrant, because a signal
-    handler may acquire a lock meanwhile. Reading needs no mutex.
+    Any thread may change the fields, under ``_mutex``. Reading needs no mutex.
+
+    Interrupts: reentrant.
     """
 
     __slots__ = ("_mutex", "_uses", "of_all", "of_lifted")

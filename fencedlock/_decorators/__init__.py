@@ -394,7 +394,8 @@ def _wrap_function(
                 raise
             return None
         finally:
-            if permit is not None:  # after an interrupt, the heartbeat is about to release it
+            # Interrupts: no call. The heartbeat may be about to release the permit.
+            if permit is not None:
                 permit.borrower = None
         warn_of_stream(result)
         return result

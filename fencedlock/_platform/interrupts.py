@@ -1,13 +1,116 @@
-"""Mutexes and events that survive exceptions from signal handlers, and ways to detect those.
+"""How fencedlock survives interrupts, and the mutexes and events that it uses to do so.
 
-Python runs signal handlers in the main thread, in the middle of whatever code is running there.
-``threading.Event`` and ``threading.Condition`` are written in Python. If an exception interrupts
-them at a bad moment, they keep their mutex, and every other thread that uses them blocks forever.
+This essay is the one place that explains the rules. Code that depends on a rule has a marker with
+the name of a pattern below, such as ``# Interrupts: no call.``, followed by any detail that is
+specific to that code. ``git grep "Interrupts: "`` lists the markers.
 
-The time limits of job queues (Celery, RQ, ``signal.alarm``) raise an ordinary ``Exception``,
-sometimes a ``TimeoutError``, from a signal handler. That can happen during a socket call, where it
-looks like an I/O error. An exception from a handler belongs to the application, so the library must
-recognize it and let it propagate unchanged.
+The guarantee
+-------------
+
+Python runs signal handlers in the main thread, in the middle of whatever that thread is doing. An
+*interrupt* is an exception that a handler raises, such as ``KeyboardInterrupt`` after Ctrl+C, or
+the time limit of a Celery or RQ job. The process often keeps running afterwards, so the heartbeat
+would renew a leaked lock forever. We therefore promise that:
+
+- An interrupted ``acquire()`` has not acquired the lock, and an interrupted ``with`` statement
+  releases it, even if a second interrupt arrives during the cleanup. Other threads are not blocked.
+- A handler may itself acquire, wait for and release locks. So may a finalizer.
+- An interrupt reaches the caller unchanged.
+
+``docs/howto/signal-handlers.rst`` has the limits of these promises, and decision 7 has the reasons.
+
+Where CPython runs handlers
+---------------------------
+
+CPython runs a pending handler when a Python function begins, when a call of C code has returned,
+and when a loop repeats. A blocking call, such as a socket read, also runs handlers while it waits.
+
+No handler runs at an assignment, a ``del`` statement, an ``if`` or a ``return`` to Python code, or
+at a subscript or ``in`` test of a built-in container. Watch for hidden calls, however: a property,
+the lookup of an enum member and the end of a ``with mutex:`` block can all run a handler.
+
+Signal handlers never run in other threads. Code that we can't make safe, such as that of another
+package, is therefore best moved to a helper thread. In ``threads.py``, ``call_interruptibly`` does
+that for one blocking call, and ``MainThreadProxy`` does it for the main thread's gRPC calls. The
+main thread waits through ``waits.py``, so that its handlers run in time.
+
+Pattern: no call
+----------------
+
+If two steps must not be separated, put no call and no loop between them. Likewise, an ``except`` or
+``finally`` block does its essential work before its first call::
+
+    finally:
+        if pin in pins:  # Interrupts: no call.
+            del pins[pin]
+
+Do not move such lines into a function, which could be interrupted before its first statement, and
+do not replace a subscript with ``get()``. The last step may be one call of C code, because the
+handler runs only after that call. Free-threaded Python can still run other threads between the
+steps, so this pattern does not replace a mutex.
+
+An acquisition ends in this way: no call follows ``Hold.give_to_owner``. For the same reason, use
+:func:`make_mutex`, :func:`is_owned` and :class:`Event`. ``threading.Event`` and
+``threading.Condition`` are written in Python, so an interrupt can leave their mutex locked.
+
+Pattern: finish later
+---------------------
+
+Longer work can stop at any call, and so can its cleanup. Make the steps safe to repeat, and order
+them so that other code can finish the work: for example, add an item to its new place before you
+remove it from the old one. Pass an unfinished claim or hold to the heartbeat thread::
+
+    except BaseException:  # Interrupts: finish later.
+        hold.state = _RELEASED
+        state.scheduler.dropped(hold)
+        raise
+
+Once the heartbeat runs, ``Scheduler.dropped`` is C code. It must be the first call in the block, so
+that a second interrupt can't come before it. An ``__exit__`` method can be interrupted before it
+even reaches its ``try``, so ``ExitWatch`` in ``_api/statement.py`` tells the heartbeat about that.
+
+Pattern: reentrant
+------------------
+
+A handler may call the library while its thread is already inside the library. So may a finalizer,
+which the garbage collector runs in any thread. The interrupted code can't continue until the
+handler returns, so the handler must never wait for that code. Use either no mutex, or a reentrant
+one from :func:`make_mutex`. Shared state can then change during any call, even under the mutex, so
+iterate over copies, and check a decision again just before you store it::
+
+    issued = self._issued
+    grant = self._new_grant(claim)
+    if self._issued == issued:  # Interrupts: reentrant.
+        self._issued = grant.token
+
+While a handler waits for a lock, :func:`wait_without_mutexes` releases the mutexes of the
+interrupted code, which the heartbeat may need. If a handler wants the lock that its thread is
+acquiring or releasing, ``_end_interrupted`` in ``_runtime/thread_driver.py`` ends that work first.
+
+Pattern: propagate
+------------------
+
+A time limit raises an ordinary ``Exception``, sometimes a ``TimeoutError``, which looks like an I/O
+error if it comes out of a socket call. Before you ignore, retry or wrap an error, pass it to
+:func:`raise_if_handlers` or :func:`raised_by_handler`. These calls need no marker::
+
+    except OSError as error:
+        raise_if_handlers(error)
+
+Python also discards an interrupt that arrives while an unfinished generator is being finalized. Use
+a list instead of a generator that may not run to its end, as in ``any()``.
+
+How this is tested
+------------------
+
+``tests/support/interrupts.py`` finds each point of a call at which CPython can run a handler.
+
+- ``tests/runtime/test_interrupts.py`` raises an exception at each point, and checks for leaks.
+- ``tests/runtime/test_second_interrupt.py`` does the same for a sample of the pairs of points.
+- ``tests/runtime/test_locking_in_signal_handlers_and_finalizers.py`` takes a lock at each point.
+- ``tests/tools/stress_interrupts.py`` sends real signals, and is run by hand.
+
+If you add a way to hold a lock, add it to ``tests/runtime/ways_of_holding.py``.
 """
 
 from __future__ import annotations
@@ -75,8 +178,7 @@ def innermost_module(error: BaseException) -> str:
     return str(trace.tb_frame.f_globals.get("__name__", ""))
 
 
-# This is not a generator, because Python discards an exception that a signal handler raises while
-# an unfinished generator is being finalized.
+# Interrupts: propagate. This must not be a generator.
 def _frames(trace: TracebackType | None) -> list[FrameType]:
     frames = []
     while trace is not None:
@@ -130,8 +232,9 @@ class Mutex(Protocol):
 is_owned: Callable[[Mutex], bool] = methodcaller("_is_owned")
 """Return True if the calling thread holds the mutex.
 
-This is the adapter for CPython's private ``RLock._is_owned``. It is not a Python function, because
-``finally`` blocks call it, and a signal handler can raise at the start of any Python function.
+This is the adapter for CPython's private ``RLock._is_owned``.
+
+Interrupts: no call. ``finally`` blocks use this, so it must not be a Python function.
 """
 
 reinit_after_fork: Callable[[Mutex], None] = methodcaller("_at_fork_reinit")
@@ -185,8 +288,7 @@ class InterruptibleMutex:
         def __exit__(self, *error: object) -> None: ...
 
     else:
-        # These are the methods of the C lock, because a signal handler can raise at the start of
-        # a Python function. The adapters above call the last two.
+        # Interrupts: no call. These are the C lock's methods. The adapters above call the last two.
         __exit__ = property(attrgetter("_lock.__exit__"))
         _is_owned = property(attrgetter("_lock._is_owned"))
         _at_fork_reinit = property(attrgetter("_lock._at_fork_reinit"))
@@ -202,8 +304,7 @@ Any thread adds to it through :func:`make_mutex`, without a mutex. Readers itera
 def make_mutex(*, released_in_waits: bool = True) -> Mutex:
     """Return a reentrant mutex that an interrupted ``with`` statement does not leave locked.
 
-    Before Python 3.14 this is a ``threading.RLock``. The mutex is reentrant, because a destructor
-    or a signal handler may run in the middle of any code that holds it.
+    Before Python 3.14 this is a ``threading.RLock``.
 
     Args:
         released_in_waits: Whether :func:`wait_without_mutexes` releases the mutex. Pass False if

@@ -1,4 +1,4 @@
-"""A way for one thread to sleep until another thread, or a signal handler, wakes it."""
+"""A way for one thread to sleep until it is woken."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ class Wakeup:
     class uses a bare lock, because a lock wakes its waiter with less work than ``threading.Event``
     does.
 
-    No mutex protects the fields. Any thread or signal handler may call :meth:`wake` and
-    :meth:`nudge`. The other methods are for the thread that sleeps.
+    Any thread may call :meth:`wake` and :meth:`nudge`. The other methods are for the thread that
+    sleeps.
+
+    Interrupts: reentrant. No mutex protects the fields, so the sleeping thread may wake itself.
     """
 
     __slots__ = ("_lock", "alarm", "woken")

@@ -120,8 +120,8 @@ class Acquisition(ABC):
     async def run(self) -> bool:
         """Acquire the lock. Return False if the time runs out.
 
-        Nothing is called or awaited after the owner has got its hold. An interrupted or cancelled
-        acquisition therefore never leaves a hold behind.
+        Interrupts: no call. Nothing is called or awaited after the owner has got its hold, so a
+        cancelled acquisition leaves no hold behind either.
         """
         while True:
             claim = self._new_claim()
@@ -135,7 +135,7 @@ class Acquisition(ABC):
             except BaseException as error:
                 try:
                     self.withdraw_after_error(claim, error)
-                except BaseException:  # a second interrupt
+                except BaseException:  # Interrupts: finish later.
                     self.state.scheduler.dropped(claim)
                     raise
                 if not self._retries_after_error(claim, error):

@@ -32,7 +32,7 @@ class Cancellation:
     """
 
     def __init__(self) -> None:
-        # There is no mutex, because a signal handler may call cancel() at any moment.
+        # Interrupts: reentrant. There is no mutex.
         self._wakeups: set[Waker] = set()
         self._cancelled = False
 

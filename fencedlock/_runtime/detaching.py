@@ -23,7 +23,7 @@ from fencedlock.errors import NotOwnedError
 
 _SECRET_BYTES = 32
 
-# Looking up a member of an enum can run Python code, which a second interrupt could cut short.
+# Interrupts: no call. Cleanups use these instead of looking up the members.
 _LOST = LeaseState.LOST
 _RELEASED = LeaseState.RELEASED
 
@@ -40,7 +40,7 @@ def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
         raise_unless_none(error_of_response(state, hold, response))
     except NotOwnedError:
         raise
-    except BaseException:  # perhaps an interrupt: see "Signal handlers" in docs/architecture.rst
+    except BaseException:  # Interrupts: finish later. Other errors need the same cleanup.
         if hold.state is not _LOST:
             hold.state = _RELEASED
         state.scheduler.dropped(hold)

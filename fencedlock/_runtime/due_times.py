@@ -51,7 +51,7 @@ class DueTimes(Generic[_Target]):
     def plan(self, target: _Target, interval_seconds: float, due: float) -> None:
         """Add a target, or replace its interval and due time."""
         self._settle()  # keeps earlier targets ahead of this one
-        # The target is added before it is removed, so that an interrupt cannot lose it.
+        # Interrupts: finish later. The target is added before it is removed.
         self._newcomers[target] = (interval_seconds, due)
         self._dequeue(target)
 
@@ -123,7 +123,7 @@ class DueTimes(Generic[_Target]):
             self._dequeue(target)  # in case plan() was interrupted
             queue = self._queues.setdefault(interval_seconds, {})
             # The target enters its queue before it stops being a newcomer. That way retract()
-            # always finds it in one of the two places, and an interrupt cannot lose it.
+            # always finds it in one of the two places. Interrupts: finish later.
             self._intervals[target] = interval_seconds
             queue[target] = due
             if self._newcomers.pop(target, None) is None:

@@ -40,7 +40,7 @@ from fencedlock.errors import (
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
-# Looking up a member of an enum is slow, and can run Python code.
+# Interrupts: no call. Looking up a member of an enum is also slow.
 _HELD = LeaseState.HELD
 _RELEASED = LeaseState.RELEASED
 
@@ -261,7 +261,7 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
         state.scheduler.sync_soon(hold)
         if hold.renew_until != math.inf and hold.show_progress(now_seconds()):
             state.scheduler.add(hold, 0.0)
-    except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
+    except BaseException:  # Interrupts: finish later.
         try:
             del hold.levels[1]
         except IndexError:  # the heartbeat has just removed the outer level

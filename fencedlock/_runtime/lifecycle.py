@@ -93,8 +93,7 @@ def _run_heartbeat(state: ClientState, scheduler: Scheduler) -> None:
 def close(state: ClientState) -> None:
     """Release all holds, end all waits and stop the threads. A second call does nothing.
 
-    If there is anything to release, the heartbeat thread does it, because signal handlers cannot
-    interrupt that thread.
+    Interrupts: finish later. If there is anything to release, the heartbeat thread does it.
     """
     reset_if_forked()
     state.closing(current_owner())

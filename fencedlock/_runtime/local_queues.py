@@ -214,7 +214,7 @@ class LocalQueue:
             return list(self._backlog)
 
     def _first_in_backlog(self) -> Claim | None:
-        # With next(iter()), a signal handler could change the backlog between the two calls.
+        # Interrupts: reentrant. With next(iter()), the backlog could change between the calls.
         for claim in self._backlog:
             return claim
         return None
@@ -257,8 +257,8 @@ class LocalQueue:
 
     def admit(self, claim: Claim) -> None:
         with STATE_MUTEX:
-            # The wake-up comes first, so that a signal handler cannot leave a member asleep. The
-            # claimant needs the mutex to find out why it was woken.
+            # Interrupts: finish later. The wake-up comes first, so that no member is left asleep.
+            # The claimant needs the mutex to find out why it was woken.
             claim.wake()
             if claim in self._backlog:
                 self._members[claim] = self._backlog[claim]
@@ -300,7 +300,7 @@ class LocalQueue:
 
     def _has_waiter_at_server(self) -> bool:
         now = now_seconds()
-        # This is a list because Python ignores a signal handler's exception in generator cleanup.
+        # Interrupts: propagate. This must not be a generator.
         return bool([member for member in list(self._members) if now < member.alive_until])
 
     def give_up_at(self, claim: Claim, outage_timeout: float) -> float:

@@ -118,9 +118,9 @@ class Scheduler:
         self.dropped: Callable[[Unwanted], None] = self._post_and_start
         """Has the thread clean up something. It takes no mutex, so destructors may call it.
 
-        Once the thread has been started, this is ``SimpleQueue.put`` itself. That is C code, so no
-        signal handler can raise an exception before the message is queued. It wakes only a thread
-        that has nothing planned. Any other finds the message within :data:`MAILBOX_SECONDS`.
+        Interrupts: no call. Once the thread has been started, this is ``SimpleQueue.put`` itself,
+        which is C code. It wakes only a thread that has nothing planned. Any other finds the
+        message within :data:`MAILBOX_SECONDS`.
         """
         self._wake_at = math.inf
         """When the thread plans to wake. Whoever needs it earlier must also send it mail."""
@@ -147,7 +147,7 @@ class Scheduler:
         if must_wake and hold.deadline != math.inf:
             check_at = check_at or now_seconds() + CONNECTION_CHECK_SECONDS
             self._expect(min(due, check_at))
-            # This comes second, so that the next hold wakes the thread if this call is interrupted.
+            # Interrupts: finish later. Until this assignment, the next hold wakes the thread.
             self._connection_check_at = check_at
             self._expect(check_at)  # the thread may have planned its sleep between the two steps
 

@@ -207,7 +207,7 @@ def release(
         else:
             on_response = partial(_finish_release, settings, hold, pending)
             session.calls.release(hold, state.release_seconds(hold.lease_seconds), on_response)
-    except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
+    except BaseException:  # Interrupts: finish later.
         hold.state = _RELEASED
         state.scheduler.dropped(hold)
         raise

@@ -1,9 +1,7 @@
 """How a thread acquires and releases a lock. ``task_driver.py`` does the same for a task.
 
-A signal handler or a finalizer may acquire a lock while its thread is in the middle of acquiring or
-releasing that same lock. The interrupted call cannot go on until the handler returns, so the
-handler must not wait for it. Both functions therefore record what they are working on, and a later
-acquisition in the same thread ends that work first. See :func:`_end_interrupted`.
+Interrupts: reentrant. Acquiring and releasing both record what they are working on, and a later
+acquisition of that lock in the same thread ends that work first. See :func:`_end_interrupted`.
 """
 
 from __future__ import annotations
@@ -235,6 +233,7 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         raise_unless_none(settings.error_of_release(hold))
         return
     in_progress = this_thread.owner.in_progress
+    # Interrupts: no call.
     interrupted = in_progress[name] if name in in_progress else None  # noqa: SIM401 - no call
     try:
         if keep_seconds:
@@ -243,7 +242,7 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         if not begin_release(state, hold):
             return
         is_lost = finish_release(state, hold, _send_release(settings, hold))
-    except BaseException:  # an interrupt: see "Signal handlers" in docs/architecture.rst
+    except BaseException:  # Interrupts: finish later.
         hold.state = _RELEASED
         state.scheduler.dropped(hold)
         raise

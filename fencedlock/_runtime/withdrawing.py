@@ -1,6 +1,7 @@
 """How a claim ends without becoming a hold: it is closed here, and withdrawn from the server.
 
-Every step is safe to repeat. If an interrupt cuts a call short, the heartbeat makes it again.
+Interrupts: finish later. Every step is safe to repeat, and the heartbeat repeats an unfinished
+call.
 """
 
 from __future__ import annotations

@@ -140,7 +140,7 @@ class MonotonicFence:
                 guard.inside = inside
                 _entered.set(entered)
         finally:
-            # An interrupt just after the acquisition would lose its result, so try to release.
+            # Interrupts: no call. The result of acquire() may have been lost, so try to release.
             try:
                 if not is_nested:
                     guard.mutex.release()

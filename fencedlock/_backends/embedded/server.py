@@ -169,8 +169,8 @@ class EmbeddedServer:
 
         Raises:
             BackendUnavailableError: The server did not start, or another caller was still starting
-                it at the timeout. That caller may be code that a signal handler has interrupted, so
-                waiting without a timeout could deadlock.
+                it at the timeout. (Interrupts: reentrant. That caller may be in this thread, so
+                waiting without a timeout could deadlock.)
             ConfigurationError: The folder can't be written, or this user has a server that this
                 process can't reach.
         """

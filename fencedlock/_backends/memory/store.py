@@ -45,10 +45,7 @@ _EXCLUSIVE_REQUEST = PermitRequest(WRITE)
 _EXCLUSIVE_ALLOCATION = Allocation(joined=0, limit=0, slots=())
 
 _mutex = make_mutex()
-"""Guards every :class:`StoredLock` of the process.
-
-It is reentrant, because a destructor or a signal handler may use a lock while its thread holds it.
-"""
+"""Guards every :class:`StoredLock` of the process. Interrupts: reentrant."""
 unlock_in_child(_mutex)
 
 
@@ -123,8 +120,8 @@ class StoredLock:
     public method takes the mutex, and the private ones expect it. Other code may read ``grants``
     and ``queue`` without the mutex, to skip a call that would have nothing to do.
 
-    A signal handler or a finalizer may use the same lock in the middle of a method. The methods
-    therefore iterate over copies, and :meth:`_grant` checks its decision again as it stores it.
+    Interrupts: reentrant. The methods iterate over copies, and :meth:`_grant` checks its decision
+    again as it stores it.
     """
 
     __slots__ = (
@@ -320,7 +317,7 @@ class StoredLock:
             if claim.closed or claim.has_entered or (must_check and not self._may_enter(claim)):
                 return False
             grant = self._new_grant(claim)
-            if self._issued == issued and not claim.closed:  # No signal handler has come between.
+            if self._issued == issued and not claim.closed:  # Interrupts: reentrant.
                 self._issued = grant.token
                 self.grants[claim.id] = grant
                 self.queue.pop(claim.id, None)
@@ -394,7 +391,7 @@ class Store:
         """Forget the two oldest names if they are idle. Two let the store shrink after a peak."""
         for name in list(islice(self._locks, 2)):
             stored = self._locks.get(name)
-            # The grants are read again, because a signal handler can run when is_idle() returns.
+            # Interrupts: reentrant. The grants are read again after is_idle() has returned.
             if stored is not None and stored.is_idle() and not stored.grants:
                 self._locks.pop(name, None)
             elif name in self._locks:

@@ -57,7 +57,7 @@ class Loan:
     is_over: bool = False
     """Setting this frees the slot. The caller sets it if the return of the loan is interrupted.
 
-    That must be an assignment, because another signal handler can interrupt a call.
+    Interrupts: no call. The caller assigns to the field directly.
     """
 
     def __init__(
@@ -106,9 +106,12 @@ class _Queues(NamedTuple):
 class Pool:
     """Lends connections to the heartbeat, then to urgent callers, then to the rest, each in order.
 
-    ``_mutex`` guards the start of a loan and the removal from a queue. **Call nothing while holding
-    it**, so that no signal handler can run there. Everywhere else, other threads and handlers may
-    use the pool between any two steps. After a change, :meth:`_serve` does whatever is missing.
+    ``_mutex`` guards the start of a loan and the removal from a queue.
+
+    Interrupts: no call. **Call nothing while holding the mutex.**
+
+    Interrupts: reentrant. Everywhere else, this thread or another may use the pool between any two
+    steps. After a change, :meth:`_serve` does whatever is missing.
 
     Args:
         target: The database, for messages.
@@ -235,7 +238,7 @@ class Pool:
                 loan = queue[0] if queue else None
             if loan is None or not self._lend(loan, self._choose):
                 return
-            loan.wakeup.wake()  # before the removal, so that it is repeated after an interrupt
+            loan.wakeup.wake()  # Interrupts: finish later. Wake the loan before removing it.
             with self._mutex:
                 if queue and queue[0] is loan and (loan.slot is not None or loan.is_over):
                     del queue[0]

@@ -228,7 +228,7 @@ class Server:
             finally:
                 try:
                     self.pool.give_back(loan)
-                except BaseException:  # from a signal handler
+                except BaseException:  # Interrupts: finish later. Set is_over before any call.
                     loan.is_over = True
                     self.pool.give_back(loan)
                     raise

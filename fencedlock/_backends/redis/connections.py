@@ -116,8 +116,9 @@ class Connections:
     The pool counts its connections through weak references. A connection that is lost to an
     interrupt therefore stops counting as soon as it is garbage-collected.
 
-    Any thread may call any method. There is deliberately no mutex, because a signal handler or a
-    destructor may need a connection while its thread is anywhere in this class. The writers are:
+    Interrupts: reentrant. There is deliberately no mutex.
+
+    Any thread may call any method. The writers are:
 
     - ``_idle``: any thread, by single list operations. Removing a connection makes it that
       thread's own.
@@ -229,7 +230,8 @@ class Connections:
         """Send packed commands, with retries. Return the reply and how often they were sent.
 
         If the server has not loaded a script, the commands are sent again with the script's text.
-        An exception from a signal handler propagates unchanged.
+
+        Interrupts: propagate.
 
         Args:
             packed: The encoded commands.
@@ -426,7 +428,7 @@ class Connections:
     def _open(self, known: set[weakref.ref[Wire]], until: float) -> Wire:
         """Open a connection in the calling thread, before the local time ``until``.
 
-        Raises BackendError if that fails. An exception from a signal handler propagates unchanged.
+        Raises BackendError if that fails. Interrupts: propagate.
         """
         if self._closed:
             raise BackendUnavailableError(
@@ -451,7 +453,7 @@ class Connections:
     def drop(self, wire: Wire) -> None:
         """Close a connection, and wake a thread that waits for one."""
         with suppress(ValueError):
-            self._idle.remove(wire)  # It is idle if Ctrl-C came just after it was returned.
+            self._idle.remove(wire)  # Interrupts: finish later. It may just have been returned.
         self._end(wire)
         self._wake_waiter_or_close()
 
@@ -650,6 +652,5 @@ def _script_calls(talk: Callable[[Wire, bytes], object] | None) -> int:
 
 
 def _any_starts_with(lines: list[LineReply], prefixes: tuple[bytes, ...]) -> bool:
-    # This is a list, because Python drops the exception of a signal handler that runs while an
-    # unfinished generator is freed.
+    # Interrupts: propagate. This must not be a generator.
     return bool([line for line in lines if isinstance(line, bytes) and line.startswith(prefixes)])

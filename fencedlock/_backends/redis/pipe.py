@@ -128,10 +128,10 @@ class Pipe:
     the connection on demand. If the connection breaks, the unanswered requests are sent once more,
     because the server may have closed it while it was idle and all our requests are safe to repeat.
 
-    A signal handler can raise an exception anywhere, and asyncio keeps running afterwards. A
-    request may then have been recorded but not sent, or a reply read but not delivered, so that all
-    later replies would be matched with the wrong requests. The connection is therefore closed after
-    any exception, and a request stays in its queue until its reply has been delivered.
+    Interrupts: finish later. The event loop keeps running, although a request may have been
+    recorded but not sent, or a reply read but not delivered. All later replies would then be
+    matched with the wrong requests. The connection is therefore closed after any exception, and a
+    request stays in its queue until its reply has been delivered.
 
     There is no mutex. Only the thread of the event loop changes the fields, except that another
     thread may call :meth:`close` once the loop is closed.

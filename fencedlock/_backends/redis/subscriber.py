@@ -121,8 +121,7 @@ class Subscriber:
         """The incoming messages, or None while the connection is not open."""
         self._doubted = False
         """True if the subscriber may be connected to a different server than the pool."""
-        # The mutex is reentrant, because a signal handler or a destructor may wait for another
-        # claim while its thread is the reader.
+        # Interrupts: reentrant. The reader's thread may begin to wait for another claim.
         self._turn = make_mutex(released_in_waits=False)
         """The thread that holds this mutex is the reader."""
         self._reader: Wakeup | None = None
@@ -243,8 +242,8 @@ class Subscriber:
                     self._drop_stream(stream)
             self._end_wait(wakeup, inside)
         except BaseException:
-            # A second interrupt must not leave the other threads without a reader. No Python code
-            # may run before the turn is free and the worker, which passes it on, has been woken.
+            # Interrupts: no call. First free the turn and wake the worker, which passes it on, or
+            # the other threads would have no reader. Both steps are C code, joined by finally.
             if wakeup in self._sleepers:
                 del self._sleepers[wakeup]
             try:

@@ -161,15 +161,16 @@ class QuorumLock:
     def _times_us(self) -> list[int]:
         """Return the current time of each server whose clock is known."""
         now = now_seconds()
-        # This is not a generator, because Python discards an exception that a signal handler raises
-        # while an unfinished generator is being finalized.
+        # Interrupts: propagate. This must not be a generator.
         return [node.server_us(now) for node in self._nodes if node.ahead_us]
 
     def hold_at(self, hold: Hold, vote: Vote) -> Hold | None:
         """Return a copy of the hold with the claim and the token that this vote's server knows.
 
-        Return None if the vote has no grant. Another thread or a signal handler may end the grant
-        at any time, so callers use this copy and do not read the vote again.
+        Return None if the vote has no grant.
+
+        Interrupts: reentrant. This thread or another may end the grant at any time, so callers use
+        this copy and do not read the vote again.
         """
         claim = vote.claim
         grant = claim.grant
