@@ -52,6 +52,12 @@ def may_have_greenlets() -> bool:
     return "gevent.monkey" in sys.modules or "eventlet" in sys.modules
 
 
+def is_patched_by_gevent() -> bool:
+    """Return True if gevent has patched the standard library."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("socket"))
+
+
 def select_without_eventlet() -> ModuleType:
     """Return the ``select`` module as it was before eventlet patched it."""
     patcher = sys.modules.get("eventlet.patcher")

@@ -141,7 +141,7 @@ def reset_if_forked() -> None:
             _keep_threads()
             _run_child_actions()
     finally:
-        # An interrupt just after the acquisition would lose its result, so always try to release.
+        # Interrupts: no call. Try to release, instead of asking whether the mutex is held.
         try:
             _resetting.release()
         except RuntimeError as error:

@@ -1,20 +1,24 @@
-"""Background threads that start reliably even if a signal handler raises an exception."""
+"""Background threads, and ways to pass a call to one of them."""
 
 from __future__ import annotations
 
 import _thread
+import contextvars
 import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Generic, TypeVar
 
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.greenlets import is_patched_by_gevent
 from fencedlock._platform.interrupts import Event, raise_if_handlers
 from fencedlock._platform.waits import acquire_within, is_main_thread
+from fencedlock.errors import BackendUnavailableError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -135,7 +139,7 @@ class Worker:
     def start(self) -> None:
         """Start the thread, unless it has already been started.
 
-        It is safe to call this again after an exception from a signal handler.
+        Interrupts: finish later. This call is safe to repeat.
 
         Raises:
             RuntimeError: The system cannot start a thread, or the interpreter is shutting down.
@@ -235,6 +239,10 @@ class _Outcome(Generic[_T]):
         self._ended.set()
         self._discard_if_abandoned()
 
+    def wait(self, timeout_seconds: float) -> bool:
+        """Wait until the call has ended. Return False if the timeout expires first."""
+        return self._ended.wait(timeout_seconds)
+
     def take(self) -> _T:
         """Wait until the call has ended, and return its result or raise its exception."""
         self._ended.wait()
@@ -270,6 +278,85 @@ def call_interruptibly(
     except BaseException:
         outcome.abandon(discard)
         raise
+
+
+class _CallThread:
+    """A thread that makes the calls in its queue, and ends after this object has been freed.
+
+    Interrupts: no call. A ``close()`` could be skipped, but the weak reference calls only C code.
+
+    Raises:
+        RuntimeError: The thread cannot be started.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        end = weakref.ref(self, self.calls.put)
+        Worker(partial(self._make_calls, self.calls, end), name).start()
+
+    @staticmethod
+    def _make_calls(calls: SimpleQueue[Callable[[], object]], end: object) -> None:
+        while (call := calls.get()) is not end:
+            call()
+            del call  # An idle thread must not keep the owner of its last call alive.
+
+
+class MainThreadProxy:
+    """Makes the main thread's calls into a library that does not survive interrupts.
+
+    Each call has a helper thread to itself, and a call that succeeds leaves its thread for the next
+    call. After an interrupt, the call continues like a request that the network has delayed. In a
+    pool of fixed size, later calls would have to wait for it.
+
+    There is no mutex, because only the main thread takes and returns ``_idle``.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._idle: _CallThread | None = None
+
+    def call(self, function: Callable[[], _T], timeout_seconds: float) -> _T:
+        """Call a function, in a helper thread if the caller is the main thread.
+
+        The main thread makes the call itself if no thread can be started, or under gevent, where a
+        helper would only be another greenlet of the main thread.
+
+        Raises:
+            BackendUnavailableError: The helper thread has not finished in time. For example, it may
+                be running a finalizer that waits for a mutex of the main thread.
+        """
+        if not is_main_thread() or _ending or is_patched_by_gevent():
+            return function()
+        thread = self._take_thread()
+        if thread is None:
+            return function()
+        # A monitoring agent finds the caller's span in the context.
+        outcome = _Outcome(partial(contextvars.copy_context().run, function))
+        try:
+            thread.calls.put(outcome.produce)
+            if not outcome.wait(timeout_seconds):
+                raise BackendUnavailableError(
+                    f"the thread {self._name} did not finish a request in time: check whether the "
+                    "process was paused, or a finalizer has blocked that thread"
+                )
+            result = outcome.take()
+            self._idle = thread
+            return result
+        finally:
+            del thread  # The traceback of an exception must not keep the thread running.
+
+    def end_idle_thread(self) -> None:
+        """Let the idle thread end, without waiting for it. The next call starts a new thread."""
+        self._idle = None
+
+    def _take_thread(self) -> _CallThread | None:
+        thread = self._idle
+        self._idle = None  # Interrupts: no call.
+        try:
+            return thread or _CallThread(self._name)
+        except RuntimeError as error:
+            raise_if_handlers(error)
+            return None
 
 
 class ThreadPool:

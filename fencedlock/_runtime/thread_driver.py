@@ -53,8 +53,8 @@ FIRST_SLEEP_SECONDS = 0.1
 HANDLER_POLL_SECONDS = 0.1
 """The interval at which a waiting signal handler or finalizer polls the server.
 
-Notifications may not reach it, because the call that it has interrupted may hold a mutex inside a
-library such as gRPC.
+Notifications may not reach it, because the call that it has interrupted may be the one that reads
+them, or may hold a mutex inside a client library.
 """
 
 # Looking up a member of an enum is slow, and every release needs these.

@@ -3,6 +3,9 @@
 There is one channel for each endpoint. Calls go to one endpoint at a time, and move on to the next
 endpoint after a failure. Errors of gRPC are translated into errors of this library. If the URL
 names a user, each call carries an authentication token.
+
+gRPC does not survive interrupts, so the main thread passes every use of a channel to a helper
+thread. Streams and periodic work run only in background threads.
 """
 
 from __future__ import annotations
@@ -11,21 +14,16 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.etcd.first_connection import advice_for
-from fencedlock._backends.etcd.grpc_process import (
-    Gate,
-    core,
-    is_disconnected,
-    load_grpc,
-    make_interruptible,
-)
+from fencedlock._backends.etcd.grpc_process import Gate, core, is_disconnected, load_grpc
 from fencedlock._backends.etcd.member_clock import ClockReading, read_member_clock
 from fencedlock._backends.etcd.message_types import (
     Message,
@@ -39,15 +37,10 @@ from fencedlock._core.failures import as_final, is_final, record_attempt, with_r
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
-from fencedlock._platform.interrupts import (
-    Mutex,
-    is_owned,
-    make_mutex,
-    raise_if_handlers,
-    raised_by_handler,
-)
+from fencedlock._platform.interrupts import Event, Mutex, is_owned, make_mutex, raise_if_handlers
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.proxies import is_from
+from fencedlock._platform.threads import MainThreadProxy
 from fencedlock._platform.waits import acquire_within
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
@@ -97,6 +90,9 @@ STREAM_OPENING_SECONDS = 5.0
 
 FORK_SECONDS = 5.0
 """The longest time that a fork waits for the calls that it has cancelled to return."""
+
+STUCK_SECONDS = 10.0
+"""How long the main thread waits for its helper thread, beyond the timeout of the call."""
 
 
 class Method(NamedTuple):
@@ -183,8 +179,7 @@ def call_under(
     The action may send requests. Raises BackendUnavailableError if another thread keeps the mutex
     until the timeout. ``other`` describes the work of that thread for the error message.
 
-    This function is not a context manager, because an interrupt at the start of ``__exit__`` would
-    leave the mutex locked.
+    Interrupts: no call. A context manager would have to call ``__exit__`` to release the mutex.
     """
     if is_owned(mutex):  # An interrupt in a nested call must not release the outer call's mutex.
         return action()
@@ -193,8 +188,7 @@ def call_under(
             raise BackendUnavailableError(f"timed out waiting for {other}: etcd did not respond")
         return action()
     finally:
-        # An interrupt may come during or just after the acquisition. Asking whether the mutex is
-        # held would be a call, at which an interrupt could skip the release.
+        # Interrupts: no call. Try to release, instead of asking whether the mutex is held.
         try:
             mutex.release()
         except RuntimeError as error:
@@ -208,7 +202,7 @@ class Connections:
 
     - ``_channels``, ``_calls``, ``_retired``, ``_opened_at``, ``_index`` and ``_has_failed`` change
       under ``_mutex``. A call reads them without the mutex, and retries or fails if its channel was
-      closed meanwhile.
+      closed meanwhile. ``_calls`` is a cache, which may also be emptied without the mutex.
     - ``_auth_token`` is set under ``_authenticating``, so that only one thread logs in at a time.
       An expired token is cleared under ``_mutex``.
     - ``_used_at``, ``_streams``, ``_proxies`` and ``_refusing`` have no mutex, because each change
@@ -242,6 +236,7 @@ class Connections:
         self._auth_token: str | None = None
         self._closed = False
         self._gate = Gate()
+        self._main_thread = MainThreadProxy("fencedlock-grpc")
         self._streams: dict[_Stream, int] = {}
         """Maps each open stream to its endpoint."""
         self._proxies: set[int] = set()
@@ -441,7 +436,7 @@ class Connections:
         return found
 
     @contextmanager
-    def stream(self, method: Method, requests: Iterator[Message]) -> Iterator[ResponseStream]:
+    def stream(self, method: Method, requests: Iterator[Message]) -> Iterator[Iterator[Message]]:
         """Open an endless stream to a member that has a leader, and yield its responses.
 
         The calling thread must be dedicated to this stream. Raises the same errors as :meth:`call`,
@@ -459,11 +454,12 @@ class Connections:
             )
             self._streams[stream] = index
             try:
+                self._raise_if_closed()  # close() may not have seen this stream
                 if index != self._index:
                     raise BackendUnavailableError(
                         "the client has switched to another etcd endpoint"
                     )
-                yield ResponseStream(stream, method)
+                yield map(method.response.FromString, stream)
             finally:
                 del self._streams[stream]
                 stream.cancel()
@@ -502,9 +498,25 @@ class Connections:
         The first attempt goes to the current endpoint, and each failure moves on to the next
         endpoint. There are as many attempts as endpoints, or ``attempts`` if that is more. An
         attempt does not count if it failed because of an expired token, a new leader, a fork or an
-        idle connection. An exception from a signal handler propagates unchanged.
+        idle connection.
         """
         reset_if_forked()
+        caller_left = Event()
+        try_in_turn = partial(self._try_in_turn, attempt, timeout_seconds, attempts, caller_left)
+        seconds = max(0.0, timeout_seconds) * attempts + STUCK_SECONDS
+        try:
+            return self._main_thread.call(try_in_turn, seconds)
+        finally:
+            caller_left.set()
+
+    def _try_in_turn(
+        self,
+        attempt: Callable[[int, float], _Result],
+        timeout_seconds: float,
+        attempts: int,
+        caller_left: Event,
+    ) -> Counted[_Result]:
+        """Do the work of :meth:`_try_all`, in a thread that may use gRPC."""
         began_at = now_seconds()
         give_up_at = began_at + timeout_seconds * attempts
         tries = max(attempts, len(self._settings.endpoints))
@@ -525,6 +537,8 @@ class Connections:
                     seconds = probe_seconds
                     is_probe = True
                 auth_token = self._authenticated(index, seconds)
+                if caller_left.is_set():  # This attempt could overwrite the caller's next write.
+                    raise BackendUnavailableError("the request to etcd was interrupted")
                 sent += 1
                 response = attempt(index, seconds)
                 self._used_at[index] = now
@@ -538,8 +552,7 @@ class Connections:
                     tries -= 1
                     self._raise_if_last(error, index, give_up_at if tries else 0.0, began_at, sent)
             except ValueError as error:  # gRPC raises it if the channel was closed meanwhile
-                if raised_by_handler(error) is not None:
-                    raise
+                raise_if_handlers(error)
                 if forks == self._forks:
                     raise BackendUnavailableError("the connection to etcd was closed") from error
             finally:
@@ -680,26 +693,14 @@ class Connections:
         timeout_seconds: float,
         metadata: tuple[tuple[str, str], ...] | None = None,
     ) -> Message:
-        """Send one request to one endpoint, and return the response. Raises gRPC's errors.
-
-        Messages are serialized and parsed here instead of by gRPC, because gRPC would mistake an
-        exception from a signal handler for a malformed message.
-        """
+        """Send one request to one endpoint, and return the response. Raises gRPC's errors."""
         call = self._callable(index, method)
         sent_at = now_seconds()
-        try:
-            body = call(
-                request.SerializeToString(),
-                timeout=timeout_seconds,
-                metadata=self._metadata() if metadata is None else metadata,
-            )
-        except self._grpc.RpcError:
-            raise
-        except BaseException as error:
-            # gRPC itself raises ValueError if the channel was closed meanwhile.
-            if not isinstance(error, ValueError) or raised_by_handler(error) is not None:
-                core.record_interrupted_call()
-            raise
+        body = call(
+            request.SerializeToString(),
+            timeout=timeout_seconds,
+            metadata=self._metadata() if metadata is None else metadata,
+        )
         self.round_trips.responded(now_seconds() - sent_at)
         return method.response.FromString(body)
 
@@ -729,10 +730,9 @@ class Connections:
                 channel = self._grpc.secure_channel(endpoint, credentials, _CHANNEL_OPTIONS)
             else:
                 channel = self._grpc.insecure_channel(endpoint, _CHANNEL_OPTIONS)
-            make_interruptible(channel)
             self._channels[index] = channel
             self._opened_at[index] = now_seconds()
-            if self._closed:  # a signal handler has closed the client during this method
+            if self._closed:  # close() may not have seen this channel
                 self._hang_up()
         return channel
 
@@ -799,12 +799,21 @@ class Connections:
         self._hang_up()
 
     def _hang_up(self) -> None:
+        """End all calls and streams, and the idle helper thread."""
+        if self._opened_at or self._streams:  # An unused client must not start a thread.
+            with suppress(BackendUnavailableError):  # A stuck helper thread disconnects later.
+                self._main_thread.call(self._disconnect, STUCK_SECONDS)
+        self._calls = {}
+        self._main_thread.end_idle_thread()
+
+    def _disconnect(self) -> None:
         """Close all channels."""
         with self._mutex:
             channels = [*self._channels.values(), *(channel for _, channel in self._retired)]
             self._channels = {}
             self._calls = {}
             self._retired = []
+            self._opened_at = {}
         for channel in channels:
             core.close_channel(channel)
 
@@ -828,29 +837,13 @@ class Connections:
         core.keep_inherited([*self._channels.values(), *(channel for _, channel in self._retired)])
         self._channels = {}
         self._calls = {}
+        self._opened_at = {}
         self._streams = {}
         self._retired = []
         self._mutex = make_mutex()
         self._authenticating = make_mutex()
         self._gate = Gate()
-
-
-class ResponseStream:
-    """An iterator over the responses of a stream."""
-
-    def __init__(self, stream: _Stream, method: Method) -> None:
-        self._stream = stream
-        self._method = method
-
-    def __iter__(self) -> Iterator[Message]:
-        return self
-
-    def __next__(self) -> Message:
-        return self._method.response.FromString(next(self._stream))
-
-    def cancel(self) -> None:
-        """End the stream."""
-        self._stream.cancel()
+        self._main_thread.end_idle_thread()
 
 
 def is_ready_client(target: object) -> bool:
@@ -871,7 +864,7 @@ class ReadyConnections(Connections):
 
     The channel belongs to the owner of that client and is never closed here. Any thread that finds
     that the client has a new channel updates ``_known_channel`` and clears ``_calls``, without a
-    mutex. ``_hang_up`` also clears ``_calls`` without a mutex.
+    mutex.
     """
 
     def __init__(self, client: Any, pid: int, contact: Contact | None = None) -> None:
@@ -897,7 +890,6 @@ class ReadyConnections(Connections):
     def _callable(self, index: int, method: Method) -> Callable[..., Any]:
         if self._client.channel is not self._known_channel:
             self._known_channel = self._client.channel
-            make_interruptible(self._known_channel)
             self._calls.clear()
         return super()._callable(index, method)
 
@@ -916,7 +908,6 @@ class ReadyConnections(Connections):
         core.use()
         return self._client.channel
 
-    def _hang_up(self) -> None:
-        self._calls.clear()
+    def _disconnect(self) -> None:
         for stream in list(self._streams):
             stream.cancel()

@@ -1,4 +1,4 @@
-"""Makes gRPC safe to use together with signal handlers, greenlets and forks.
+"""Makes gRPC safe to use together with greenlets and forks.
 
 This is the only module that uses private names of gRPC. Each name is used in one function, which
 has a fallback for a release of gRPC that no longer has the name.
@@ -11,13 +11,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
-from functools import partial
 from importlib import import_module
-from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.greenlets import is_patched_by_gevent
 from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.process import around_fork, in_child
 from fencedlock._platform.threads import SharedWeakSet
@@ -40,8 +39,8 @@ back during the wait, each up to its own timeout.
 SHORT_SHUTDOWN_SECONDS = 0.25
 """The limit of that wait when the threads are not expected to end.
 
-They never end after gRPC has leaked a call, or while other code in this process uses gRPC. They are
-not expected to end either if they did not end before an earlier fork.
+They never end while other code in this process uses gRPC. They are not expected to end either if
+they did not end before an earlier fork.
 """
 
 GRPC_THREADS: Final = (
@@ -55,32 +54,7 @@ GRPC_THREADS: Final = (
 """The prefixes of the names that gRPC gives its own threads."""
 
 
-# --- signal handlers and greenlets
-
-
-CLOSING_POLL_SECONDS = 0.001
-"""How often a thread that closes a channel checks whether the channel's streams have ended."""
-
-_do_nothing: Final = "".format
-"""A C function that accepts any arguments, and returns a false value."""
-
-
-class _InterruptibleCondition(threading.Condition):
-    """A condition that runs no Python code, and therefore no signal handler, during a call.
-
-    It replaces the ``threading.Condition`` with which gRPC guards each channel. This works around a
-    hang of all calls on that channel, seen with grpcio 1.86. We know of no upstream issue.
-
-    This class uses the C methods of the underlying lock, and polls instead of notifying. gRPC waits
-    only while it closes the channel, and always in a loop.
-    """
-
-    __enter__ = property(attrgetter("_lock.__enter__"))
-    __exit__ = property(attrgetter("_lock.__exit__"))
-    notify_all = _do_nothing  # type: ignore[assignment]
-
-    def wait(self, timeout: float | None = None) -> bool:  # noqa: ARG002
-        return super().wait(CLOSING_POLL_SECONDS)
+# --- channels, imports and greenlets
 
 
 def _cython_channel(channel: object) -> Any:
@@ -116,37 +90,6 @@ _CHANNEL_READY = 2
 """``GRPC_CHANNEL_READY`` of gRPC's C interface."""
 
 
-def make_interruptible(channel: object) -> None:
-    """Keep signal handlers from running while a call holds the channel's mutex.
-
-    This does nothing if gRPC does not store the mutex where the known versions do.
-    """
-    for state in gc.get_referents(_cython_channel(channel)):
-        for member in gc.get_referents(state):
-            if type(member) is threading.Condition:
-                member.__class__ = _InterruptibleCondition
-
-
-def _replace_plugin_lookup() -> None:
-    """Let gRPC's calls look up the observability plugin without running Python code.
-
-    This works around a hang in the original lookup, seen with grpcio 1.86. We know of no upstream
-    issue. The mutex of the original only prevents the registration of a second plugin, so calls do
-    not need it.
-
-    This is the adapter for gRPC's private ``get_plugin`` and ``_OBSERVABILITY_PLUGIN``. It does
-    nothing if there are no such names.
-    """
-    module: Any = sys.modules.get("grpc._observability")
-
-    class Lookup:
-        __enter__ = staticmethod(partial(getattr, module, "_OBSERVABILITY_PLUGIN"))
-        __exit__ = _do_nothing
-
-    if hasattr(module, "get_plugin") and hasattr(module, "_OBSERVABILITY_PLUGIN"):
-        module.get_plugin = Lookup
-
-
 _LAZY_MODULES = ("grpc._channel", "grpc._simple_stubs", "grpc.experimental")
 """The modules that gRPC imports when it creates its first channel."""
 
@@ -174,9 +117,7 @@ def _init_gevent() -> None:
 
 
 def load_grpc() -> Any:
-    """Import and return the ``grpc`` package, prepared for signal handlers and for gevent.
-
-    gRPC is prepared for gevent only if gevent has patched the standard library.
+    """Import and return the ``grpc`` package, prepared for gevent if the program uses gevent.
 
     Raises:
         ConfigurationError: If eventlet has patched the standard library, or gRPC cannot be
@@ -196,9 +137,7 @@ def load_grpc() -> Any:
             "from the main interpreter instead"
         ) from error
     _import_lazy_modules()
-    _replace_plugin_lookup()
-    gevent_monkey = sys.modules.get("gevent.monkey")
-    if gevent_monkey is not None and gevent_monkey.is_module_patched("socket"):
+    if is_patched_by_gevent():
         _init_gevent()
     return grpc
 
@@ -221,8 +160,7 @@ class Gate:
         self.leave: Callable[[object, None], object] = self.inside.pop
         """``leave(visit, None)`` ends a visit, whether or not it was admitted.
 
-        This is the dictionary's own method, because a signal handler could raise at the start of a
-        method that is written in Python.
+        Interrupts: no call. This is the dictionary's own method.
         """
         self._mutex = make_mutex()
         self._closings = 0
@@ -310,8 +248,6 @@ class Core:
         """The longest time that the next fork waits for gRPC's threads to end."""
         self._may_be_running = False
         """True if gRPC has been used since a fork last waited for its threads to end."""
-        self._may_have_leaked = False
-        """True after an interrupt has ended a call. See :meth:`record_interrupted_call`."""
         self._connecting_until = 0.0
         """The local time until which a channel that is closed may still be trying to connect."""
         self._inherited_channels: list[object] = []
@@ -334,16 +270,6 @@ class Core:
             )
         self.is_used = True
         self._may_be_running = True
-
-    def record_interrupted_call(self) -> None:
-        """Record that an exception from a signal handler has come out of a gRPC call.
-
-        gRPC does not free a call that is interrupted between its creation and its response. The
-        leaked call keeps gRPC Core and its threads running for the rest of the process's life, even
-        after all channels are closed. A fork that waited the full time for those threads would hold
-        back the renewals of all leases in vain.
-        """
-        self._may_have_leaked = True
 
     def close_channel(self, channel: Channel) -> None:
         """Close a channel, and record whether its attempt to connect may outlast it."""
@@ -374,7 +300,7 @@ class Core:
         if _wait_for_threads_to_end(began_at + SHORT_SHUTDOWN_SECONDS):
             return
         is_connecting = began_at < self._connecting_until
-        if not is_connecting and (self._may_have_leaked or _is_used_by_other_code()):
+        if not is_connecting and _is_used_by_other_code():
             return  # The threads will not end, and they have had a moment to become idle.
         if not _wait_for_threads_to_end(began_at + self._shutdown_seconds):
             self._shutdown_seconds = SHORT_SHUTDOWN_SECONDS

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from queue import SimpleQueue
 
-from fencedlock._backends.etcd.connections import WATCH, Connections, ResponseStream
+from fencedlock._backends.etcd.connections import WATCH, Connections
 from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.keys import after
 from fencedlock._backends.etcd.message_types import Message, Operation, WatchResponse
@@ -39,7 +39,6 @@ class Inbox:
         self._all_inboxes = f"{namespace}/inbox/".encode()
         self._prefix = self._all_inboxes + client + b"-"
         self._listener: Listener | None = None
-        self._responses: ResponseStream | None = None
         self._worker = Worker(self._run, "fencedlock-inbox")
         self._was_tried = Event()
         self._closed = Event()
@@ -79,11 +78,9 @@ class Inbox:
             self._was_tried.wait(timeout_seconds)
 
     def close(self, timeout_seconds: float) -> None:
-        """End the stream, and wait until the thread has ended or until the timeout."""
+        """Wait for the thread to end. Close the connections first, which ends the stream."""
         self._closed.set()
         self._was_tried.set()
-        if self._responses is not None:
-            self._responses.cancel()
         self._worker.wait(timeout_seconds)
 
     def _run(self) -> None:
@@ -120,9 +117,6 @@ class Inbox:
         requests.put(classes.WatchRequest(create_request=watch))
         try:
             with self._connections.stream(WATCH, iter(requests.get, None)) as responses:
-                self._responses = responses
-                if self._closed.is_set():
-                    return
                 for response in responses:
                     self._receive(response)
         finally:

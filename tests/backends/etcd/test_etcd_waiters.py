@@ -107,7 +107,7 @@ def test_300_waiters_share_one_stream_two_leases_and_one_connection(
     of_other_tests = connections_to(backend.port)  # they share the server and this process
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
-    before = threading.active_count()
+    before = threading.enumerate()
     waiters = [threading.Thread(target=visit, args=(crowd.FairLock(each),)) for each in names]
     for waiter in waiters:
         waiter.start()
@@ -126,13 +126,13 @@ def test_300_waiters_share_one_stream_two_leases_and_one_connection(
         return {
             thread.name
             for thread in threading.enumerate()
-            if thread not in waiters and thread.name.startswith("fencedlock")
+            if thread not in before + waiters and thread.name.startswith("fencedlock")
         }
 
     # The heartbeat's thread starts with the first renewal.
     eventually(lambda: ours() == {"fencedlock-inbox", "fencedlock-heartbeat"})
     # gRPC has two threads for the stream, and more while a lease is being renewed.
-    eventually(lambda: threading.active_count() - len(waiters) - before <= 4)
+    eventually(lambda: threading.active_count() - len(waiters) - len(before) <= 4)
     for each in names:
         holding.ask("release", each)
     for waiter in waiters:

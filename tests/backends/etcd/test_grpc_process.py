@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import gc
 import socket
 import subprocess
 import sys
-import threading
-from contextlib import closing
-from types import FrameType, SimpleNamespace
-from typing import cast
+from types import SimpleNamespace
 from unittest import mock
 
 import grpc
@@ -17,7 +13,6 @@ import pytest
 
 from fencedlock._backends.etcd import grpc_process
 from fencedlock._backends.etcd.connections import STATUS, endpoint_of
-from fencedlock._platform.interrupts import Mutex, is_owned
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import NewEtcd
 from tests.support.programs import ROOT
@@ -36,48 +31,6 @@ class TestInstalledGrpc:
             status(b"", timeout=30)
             assert not grpc_process.is_disconnected(channel)
 
-    def test_the_condition_of_a_channel_is_replaced(self) -> None:
-        with grpc.insecure_channel("127.0.0.1:1") as channel:
-            grpc_process.make_interruptible(channel)
-            members = gc.get_referents(*gc.get_referents(grpc_process._cython_channel(channel)))
-        conditions = [type(each) for each in members if isinstance(each, threading.Condition)]
-        assert conditions == [grpc_process._InterruptibleCondition]
-
-    def test_a_call_runs_no_python_code_under_the_mutex_of_its_channel(
-        self, etcd_server: EtcdServer
-    ) -> None:
-        """A signal handler could run there, and would hold up the calls of all other threads."""
-        functions: set[str] = set()
-
-        def record(frame: FrameType, event: str, _argument: object) -> None:
-            if event == "call" and is_owned(cast("Mutex", condition)):
-                functions.add(frame.f_code.co_qualname)
-
-        with closing(etcd_server.connections()) as connections:
-            channel = grpc_process._cython_channel(connections._channel(0))
-            members = gc.get_referents(*gc.get_referents(channel))
-            (condition,) = [each for each in members if isinstance(each, threading.Condition)]
-            gc.disable()  # On Python 3.11, any allocation may run a finalizer.
-            sys.setprofile(record)
-            try:
-                connections.call(STATUS, STATUS.request(), 30)
-            finally:
-                sys.setprofile(None)
-                gc.enable()
-        assert not functions
-
-    def test_an_observability_plugin_is_still_found(self) -> None:
-        grpc_process.load_grpc()
-        module = sys.modules["grpc._observability"]
-        plugin = SimpleNamespace(observability_enabled=False, stats_enabled=False)
-        module.set_plugin(plugin)
-        try:
-            with pytest.raises(KeyError), module.get_plugin() as found:
-                raise KeyError
-        finally:
-            module.set_plugin(None)
-        assert found is plugin
-
     def test_the_lazy_modules_and_the_flag_for_gevent_exist(self) -> None:
         grpc_process.load_grpc()
         assert set(grpc_process._LAZY_MODULES) <= set(sys.modules)
@@ -86,14 +39,12 @@ class TestInstalledGrpc:
 
 class TestFallbacks:
     def test_a_channel_of_an_unknown_class_counts_as_connected(self) -> None:
-        channel = object()
-        grpc_process.make_interruptible(channel)
-        assert not grpc_process.is_disconnected(channel)
+        assert not grpc_process.is_disconnected(object())
 
     def test_grpc_is_loaded_without_its_private_modules(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        for name in ("grpc._observability", *grpc_process._LAZY_MODULES):
+        for name in grpc_process._LAZY_MODULES:
             monkeypatch.setitem(sys.modules, name, None)
         assert grpc_process.load_grpc() is grpc
 
@@ -216,7 +167,7 @@ while grpc_process._grpc_is_alive():
 @pytest.mark.skipif(not grpc_process.TASKS.exists(), reason="only Linux lists the threads of gRPC")
 class TestWaitBeforeFork:
     def test_a_fork_does_not_stall_after_an_interrupted_call(self, start: NewEtcd) -> None:
-        """The fork must not wait for gRPC threads that will never exit."""
+        """The call must not leak, because gRPC's threads would then never exit."""
         server = start()
         assert server.process is not None
         run_in_new_process(INTERRUPTED_CALL + FORK, server.url, str(server.process.pid))

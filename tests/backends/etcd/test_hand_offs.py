@@ -159,9 +159,10 @@ def test_a_watch_that_the_server_cancels_is_reopened(
     monkeypatch.setattr(inbox, "_receive", cancel_instead)
     remote._state.listen(60)
     eventually(lambda: inbox.is_open)
-    stream = inbox._responses
+    streams = session_of(remote).connections._streams
+    (stream,) = streams
     backend.ctl("put", f"fencedlock/inbox/{session_of(remote).client.decode()}-0", "")
-    eventually(lambda: inbox._responses is not stream and inbox.is_open)
+    eventually(lambda: streams.copy().keys() - {stream} and inbox.is_open)
     with client.FairLock(name):
         queue_up(client, name, waiter)
     assert waiter.answer() is True

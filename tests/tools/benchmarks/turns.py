@@ -1,8 +1,8 @@
-"""Compares the client's CPU time with that of another checkout.
+"""Compares the client's CPU time and the elapsed time with those of another checkout.
 
 Usage: python -m tests.tools.benchmarks.turns OTHER
 
-Each checkout has its own worker processes, which alternate in short blocks on one Redis server.
+Each checkout has its own worker processes, which alternate in short blocks on one server.
 Each ratio comes from two adjacent blocks, so slow changes of the machine's speed cancel out. To see
 the remaining noise, compare a checkout with itself.
 """
@@ -29,6 +29,7 @@ ROWS = {
     "tasks": "64 tasks, one RLock",
     "nested": "a nested with",
     "new": "a new lock object and name each time",
+    "new-thread": "the same outside the main thread",
     "exclusive": "@exclusive, a new name each time",
     "reused": "a free lock that is reused",
 }
@@ -115,38 +116,47 @@ def label_of(checkout: Path) -> str:
 def compare(other: Path, url: str, row: str, seconds: float) -> list[str]:
     """Return the cells of one row."""
     block_seconds = CROWD_BLOCK_SECONDS if row in ("threads", "tasks") else BLOCK_SECONDS
-    ours: list[float] = []
-    theirs: list[float] = []
+    ours: list[Cost] = []
+    theirs: list[Cost] = []
     for _ in range(PAIRS):
         with closing(Worker(ROOT, url, row)) as here, closing(Worker(other, url, row)) as there:
             sides = [(here, ours), (there, theirs)]
-            for worker, _times in sides:
+            for worker, _costs in sides:
                 worker.microseconds_per_turn(CROWD_BLOCK_SECONDS)  # a warm-up
             for _ in range(max(1, round(seconds / (2 * PAIRS * block_seconds)))):
                 random.shuffle(sides)
-                for worker, times in sides:
-                    times.append(worker.microseconds_per_turn(block_seconds))
+                for worker, costs in sides:
+                    worker.begin(block_seconds)
+                    costs.append(worker.cost())
+    cpu = [[1e6 * cost.cpu_seconds / cost.turns for cost in side] for side in (ours, theirs)]
+    elapsed = [[cost.seconds / cost.turns for cost in side] for side in (ours, theirs)]
+    medians = [f"{statistics.median(times):.2f}" for times in cpu]
+    return [ROWS[row], *medians, _ratio(*cpu), _ratio(*elapsed), str(len(ours))]
+
+
+def _ratio(ours: list[float], theirs: list[float]) -> str:
     ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
     low, median, high = statistics.quantiles(ratios)
-    medians = [f"{statistics.median(times):.2f}" for times in (ours, theirs)]
-    return [ROWS[row], *medians, f"{median:.3f} ({low:.2f}-{high:.2f})", str(len(ratios))]
+    return f"{median:.3f} ({low:.2f}-{high:.2f})"
 
 
-def busy_table(other: Path, rows: list[str], seconds: float, *, is_pinned: bool) -> Table:
-    headings = ["µs here", "µs other", "x other (quartiles)", "blocks"]
+def busy_table(
+    other: Path, family: str, rows: list[str], seconds: float, *, is_pinned: bool
+) -> Table:
+    headings = ["µs here", "µs other", "x other (quartiles)", "elapsed, x other", "blocks"]
     table = Table("turns", ["client's CPU time for one turn", *headings])
     for row in rows:
-        with new_server("redis") as server, ExitStack() as stack:
+        with new_server(family) as server, ExitStack() as stack:
             if is_pinned:
                 stack.enter_context(on_one_cpu(server))
             table.rows.append(compare(other, server.url, row, seconds))
     return table
 
 
-def idle_table(other: Path, rows: list[str]) -> Table:
+def idle_table(other: Path, family: str, rows: list[str]) -> Table:
     """Measure all idle clients at the same time."""
     table = Table("idle", ["an idle client that holds", "% of a CPU", "wake-ups/s"])
-    with new_server("redis") as server, ExitStack() as stack:
+    with new_server(family) as server, ExitStack() as stack:
         workers = {}
         for row in rows:
             for side, checkout in (("here", ROOT), ("other", other)):
@@ -186,6 +196,9 @@ def main() -> None:
     parser.add_argument(
         "--unpinned", action="store_true", help="do not pin the server and the clients to one CPU"
     )
+    parser.add_argument(
+        "--server", choices=["redis", "etcd"], default="redis", help="default: %(default)s"
+    )
     options = parser.parse_args()
     other = options.other.resolve()
     if not (other / "fencedlock").is_dir():
@@ -193,9 +206,11 @@ def main() -> None:
     if unknown := set(options.rows) - {*ROWS, *IDLE_ROWS}:
         parser.error(f"no such row: {', '.join(sorted(unknown))}")
     if busy := [row for row in ROWS if row in options.rows]:
-        busy_table(other, busy, options.seconds, is_pinned=not options.unpinned).show()
+        busy_table(
+            other, options.server, busy, options.seconds, is_pinned=not options.unpinned
+        ).show()
     if idle := [row for row in IDLE_ROWS if row in options.rows]:
-        idle_table(other, idle).show()
+        idle_table(other, options.server, idle).show()
 
 
 if __name__ == "__main__":

@@ -123,6 +123,12 @@ def new_in_task(make: Callable[[str], AbstractAsyncContextManager[object]]) -> W
     return lambda end: loop.run_until_complete(work(end))
 
 
+def new_in_thread() -> Workload:
+    pool = ThreadPoolExecutor(1)
+    work = new(fencedlock.RLock)
+    return lambda end: pool.submit(work, end).result()
+
+
 def redis_py() -> Workload:
     return new(partial(redis.Redis.from_url(sys.argv[1]).lock, timeout=LEASE_SECONDS))
 
@@ -221,6 +227,7 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "tasks": tasks,
     "nested": nested,
     "new": partial(new, fencedlock.RLock),
+    "new-thread": new_in_thread,
     "new-task": partial(new_in_task, fencedlock.asyncio.RLock),
     "redis-py": redis_py,
     "redis-py-task": redis_py_in_task,

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 from fencedlock._core.backend import BackendSettings
+from fencedlock._platform.threads import MainThreadProxy
 from tests.tools.faults import plants
 from tests.tools.faults.plants import Plant
 from tests.tools.faults.rules import Bounds
@@ -128,6 +129,8 @@ class EtcdSystem(System):
 
     def patch(self, patches: Patches) -> None:
         patches.set(self._connections, "core", self._grpc_process.Core())
+        # All simulated threads are greenlets of the main thread.
+        patches.set(MainThreadProxy, "_take_thread", lambda _proxy: None)
         patches.set(self._connections, "read_member_clock", self._network.read_member_clock)
 
 
