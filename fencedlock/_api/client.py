@@ -23,7 +23,6 @@ from fencedlock._api.rwlock import RWLock as _RWLock
 from fencedlock._api.semaphore import BoundedSemaphore as _BoundedSemaphore
 from fencedlock._api.semaphore import Semaphore as _Semaphore
 from fencedlock._api.spec import LockOptions
-from fencedlock._api.wrong_statement import refuses_async_with
 from fencedlock._backends.urls import parsed, without_password
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
@@ -72,7 +71,6 @@ class Recipe(NamedTuple):
         return f"Recipe({without_password(self.url)!r})"
 
 
-@refuses_async_with("write 'async with contextlib.aclosing(client):'")
 class Client(BaseClient):
     """A client of one lock server, created by :func:`connect` or :func:`configure`.
 

@@ -22,7 +22,6 @@ from types import MethodType, TracebackType
 from typing import TYPE_CHECKING, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
-from fencedlock._api.wrong_statement import refuses_async_with
 from fencedlock._core.claims import Hold
 from fencedlock._core.failures import add_as_note
 from fencedlock._core.leases import LeaseState
@@ -111,7 +110,6 @@ def _unwatched_exit(
     manager._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
 
 
-@refuses_async_with("it would block the event loop, so use fencedlock.asyncio.{cls}")
 class WithStatement:
     """The base class of context managers whose ``__exit__`` is watched by the heartbeat."""
 

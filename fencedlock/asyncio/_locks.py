@@ -11,7 +11,6 @@ from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.handle import CallerOwned, ObjectOwned
 from fencedlock._api.spec import LockKind
-from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.checks import in_seconds
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.failures import add_as_note
@@ -45,7 +44,6 @@ from fencedlock.asyncio._statements import (
 from fencedlock.errors import FencedLockError
 
 
-@refuses_with("fencedlock.{cls}")
 class TaskLock(BaseLock):
     """The base class of the locks for tasks."""
 

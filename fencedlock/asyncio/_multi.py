@@ -18,7 +18,6 @@ from fencedlock._api.lock_group import (
     raise_first,
 )
 from fencedlock._api.multi import BaseMultiLock
-from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.failures import add_as_note
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
@@ -30,7 +29,6 @@ from fencedlock.asyncio._statements import leave, report_rollback
 from fencedlock.errors import FencedLockError, LockLostError
 
 
-@refuses_with("fencedlock.{cls}")
 class MultiLock(BaseMultiLock[TaskLock]):
     """A group of asyncio locks that are acquired together, either all of them or none.
 

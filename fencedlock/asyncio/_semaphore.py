@@ -12,7 +12,6 @@ from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Statement
 from fencedlock._api.permits import PERMIT, BasePermit, PermitHandle, timeout_of
 from fencedlock._api.semaphore import BaseSemaphore
-from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.failures import add_as_note
 from fencedlock._runtime.enclosing import enclose
@@ -114,7 +113,6 @@ def _exit_of_class(
     return semaphore._leave([], kind, error, trace)  # noqa: SLF001 - a class of this module
 
 
-@refuses_with("fencedlock.{cls}")
 class Semaphore(BaseSemaphore[Permit]):
     """A distributed semaphore for asyncio tasks.
 

@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
-from fencedlock._api.wrong_statement import refuses_with
 from fencedlock._core.claims import Hold
 from fencedlock._core.failures import add_as_note
 from fencedlock._platform.interrupts import Event
@@ -60,7 +59,6 @@ async def report_rollback(holds: list[Hold | None], error: BaseException | None)
         await asyncio.to_thread(raise_if_rolled_back, suspects, error)
 
 
-@refuses_with("fencedlock.{cls}")
 class _Statement:
     """An ``async with`` that gets a lock in a special way, and releases it in the usual way."""
 
@@ -153,7 +151,6 @@ class LostEvent:
         return True
 
 
-@refuses_with("fencedlock.{cls}")
 class Cancelling:
     """An ``async with`` whose body is cancelled when the lease is lost.
 

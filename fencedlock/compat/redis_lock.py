@@ -6,7 +6,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from fencedlock._api.wrong_statement import refuses_async_with
 from fencedlock._token import FencingToken
 from fencedlock.compat._additions import Additions
 from fencedlock.compat._keys import TOKEN_KEY, Key
@@ -46,7 +45,6 @@ class NoTokenError(NotAcquired, AttributeError):
     """
 
 
-@refuses_async_with("python-redis-lock has no asyncio lock, so call this lock in a thread")
 class Lock(OriginalLock):
     """A drop-in replacement for ``redis_lock.Lock`` that adds a :attr:`fencing_token`.
 

@@ -11,7 +11,6 @@ from redis.asyncio.lock import Lock as OriginalAsyncLock
 from redis.exceptions import LockNotOwnedError
 from redis.lock import Lock as OriginalLock
 
-from fencedlock._api.wrong_statement import refuses_async_with, refuses_with
 from fencedlock._token import FencingToken
 from fencedlock.compat._additions import Additions
 from fencedlock.compat._keys import TOKEN_KEY, Key
@@ -61,7 +60,6 @@ class _DropIn:
         return self._fencedlock.token(NoTokenError)
 
 
-@refuses_async_with("use fencedlock.compat.redis_py.AsyncLock with a client of redis.asyncio")
 class Lock(_DropIn, OriginalLock):
     """A drop-in replacement for ``redis.lock.Lock`` that adds a :attr:`fencing_token`.
 
@@ -104,7 +102,6 @@ class Lock(_DropIn, OriginalLock):
         finish(self._fencedlock.release(_key_of(self, expected_token), release_key))
 
 
-@refuses_with("fencedlock.compat.redis_py.Lock")
 class AsyncLock(_DropIn, OriginalAsyncLock):
     """The asyncio version of :class:`Lock`, which replaces ``redis.asyncio.lock.Lock``.
 

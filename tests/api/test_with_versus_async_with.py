@@ -1,4 +1,4 @@
-"""``async with`` on a blocking lock and ``with`` on an asyncio lock name the class to use."""
+"""``async with`` on a blocking lock and ``with`` on an asyncio lock raise a TypeError."""
 
 from __future__ import annotations
 
@@ -30,17 +30,9 @@ def _configured() -> Iterator[None]:
         yield
 
 
-def managers(package: Any) -> Iterator[tuple[Any, str]]:
-    """Yield each kind of context manager, with the name of the class that leads to it."""
-    for cls in ("RLock", "FairLock", "Lock", "Semaphore", "BoundedSemaphore"):
-        yield getattr(package, cls)("x"), cls
-    yield type("Subclass", (package.FairLock,), {})("x"), "FairLock"
-    yield package.MultiLock([package.RLock("x")]).within(1), "MultiLock"
-    yield package.RWLock("x").read, "RWLock"
-    yield package.RWLock("x").write, "RWLock"
-    yield package.Semaphore("x").permit(), "Semaphore"
-    yield package.RLock("x").within(1), "RLock"
-    yield package.RLock("x").attaching("secret"), "RLock"
+# The troubleshooting page quotes these messages.
+NOT_ASYNC = "does not support the asynchronous context manager protocol"
+NOT_BLOCKING = "does not support the context manager protocol"
 
 
 async def enter(manager: Any) -> None:
@@ -48,10 +40,10 @@ async def enter(manager: Any) -> None:
         pass
 
 
-def assert_refuses_async_with(manager: Any, advice: str) -> None:
-    with pytest.raises(TypeError, match=advice):
+def assert_refuses_async_with(manager: Any) -> None:
+    with pytest.raises(TypeError, match=NOT_ASYNC):
         asyncio.run(enter(manager))
-    with pytest.raises(TypeError, match=advice):
+    with pytest.raises(TypeError, match=NOT_ASYNC):
         asyncio.run(AsyncExitStack().enter_async_context(manager))
     for each in (manager, mock.MagicMock(spec=manager)):
         assert not hasattr(each, "__aenter__")
@@ -59,10 +51,10 @@ def assert_refuses_async_with(manager: Any, advice: str) -> None:
         assert not isinstance(each, AbstractAsyncContextManager)
 
 
-def assert_refuses_with(manager: Any, advice: str) -> None:
-    with pytest.raises(TypeError, match=advice), manager:
+def assert_refuses_with(manager: Any) -> None:
+    with pytest.raises(TypeError, match=NOT_BLOCKING), manager:
         pass
-    with pytest.raises(TypeError, match=advice):
+    with pytest.raises(TypeError, match=NOT_BLOCKING):
         ExitStack().enter_context(manager)
     for each in (manager, mock.MagicMock(spec=manager)):
         assert not hasattr(each, "__enter__")
@@ -70,26 +62,12 @@ def assert_refuses_with(manager: Any, advice: str) -> None:
         assert not isinstance(each, AbstractContextManager)
 
 
-def test_async_with_on_a_blocking_lock_names_the_asyncio_class(name: str) -> None:
-    for manager, cls in managers(fencedlock):
-        assert_refuses_async_with(manager, f"use fencedlock.asyncio.{cls}")
-    with fencedlock.Election(name).campaign() as term:
-        assert_refuses_async_with(term, "use fencedlock.asyncio.Election")
-
-
-def test_with_on_an_asyncio_lock_names_the_blocking_class() -> None:
-    for manager, cls in managers(fencedlock.asyncio):
-        assert_refuses_with(manager, f"write 'async with', or use fencedlock.{cls}")
-    assert_refuses_with(fencedlock.asyncio.Election("x").campaign(), "fencedlock.Election")
-    assert_refuses_with(fencedlock.asyncio.RLock("x").cancelling(), "fencedlock.RLock")
-
-
-def test_clients_and_drop_ins_have_their_own_advice(raw: redis.Redis) -> None:
-    assert_refuses_async_with(fencedlock.default_client(), "contextlib.aclosing")
-    assert_refuses_async_with(redis_py.Lock(raw, "x"), "redis_py.AsyncLock")
-    assert_refuses_with(redis_py.AsyncLock(redis.asyncio.Redis(), "x"), "redis_py.Lock")
+def test_clients_and_drop_ins_support_only_one_statement(raw: redis.Redis) -> None:
+    assert_refuses_async_with(fencedlock.default_client())
+    assert_refuses_async_with(redis_py.Lock(raw, "x"))
+    assert_refuses_with(redis_py.AsyncLock(redis.asyncio.Redis(), "x"))
     redis_lock = pytest.importorskip("fencedlock.compat.redis_lock", exc_type=ImportError)
-    assert_refuses_async_with(redis_lock.Lock(raw, "x"), "in a thread")
+    assert_refuses_async_with(redis_lock.Lock(raw, "x"))
 
 
 def test_type_checkers_report_the_mistake_too() -> None:
@@ -99,7 +77,7 @@ def test_type_checkers_report_the_mistake_too() -> None:
         async with fencedlock.FairLock("x").within(1):  # type: ignore[attr-defined]
             pass
 
-    with pytest.raises(TypeError, match=r"fencedlock\.asyncio\.FairLock"):
+    with pytest.raises(TypeError, match=NOT_ASYNC):
         asyncio.run(pay())
     with pytest.raises(TypeError), fencedlock.asyncio.Lock("x"):  # type: ignore[attr-defined]
         pass
@@ -137,14 +115,9 @@ def context_managers(package: Any, client: fencedlock.Client) -> list[Any]:
 
 
 def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Connect) -> None:
-    async def enter(manager: Any) -> None:
-        async with manager:
-            pytest.fail("it was entered")
-
     client = connect("memory://", namespace="statements")
     for manager in context_managers(fencedlock, client):
-        with pytest.raises(TypeError, match=r"use fencedlock\.asyncio"):
-            asyncio.run(enter(manager))
+        assert_refuses_async_with(manager)
         assert list(client.locks()) == []
 
 
@@ -154,6 +127,5 @@ def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) ->
     term = fencedlock.asyncio.Election("election", client=client).campaign()
     managers: list[Any] = [*context_managers(fencedlock.asyncio, client), cancelling, term]
     for manager in managers:
-        with pytest.raises(TypeError, match="write 'async with'"), manager:
-            pytest.fail("it was entered")
+        assert_refuses_with(manager)
         assert list(client.locks()) == []
