@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from sphinx.environment import BuildEnvironment
 
 PUBLIC_TYPES = {
-    r"(~?fencedlock\._api\.base_client\.)?\bBaseClient\b": "~fencedlock.Client",
     r"~?fencedlock\._api\.statement\.(Within|Attaching)": "ContextManager[FencingToken]",
     r"~?fencedlock\.asyncio\._statements\.(Within|Attaching|Cancelling)": (
         "AsyncContextManager[FencingToken]"

@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self
 
 from fencedlock._api.arguments import explaining_arguments
-from fencedlock._api.base_client import BaseClient
+from fencedlock._api.client import Client
 from fencedlock._api.handle import Handle
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._platform.clock import now_seconds
@@ -28,7 +28,7 @@ class BaseLock:
         self,
         name: str,
         *,
-        client: BaseClient | None = None,
+        client: Client | None = None,
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,

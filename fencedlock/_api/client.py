@@ -1,4 +1,9 @@
-"""The client: one lock server as a program sees it, and the holds and waits of this process."""
+"""The client: one lock server as a program sees it, and the holds and waits of this process.
+
+This module has the package's only circular imports, because a client creates locks, and a lock
+creates the default client. The methods that create locks therefore import their classes, as those
+of a ``multiprocessing`` context do. See decision 8.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +14,12 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, NamedTuple, Self, Unpack
+from typing import Any, NamedTuple, Self, TypedDict, Unpack
 
-from fencedlock._api.base_client import BaseClient
-from fencedlock._api.election import Election as _Election
-from fencedlock._api.handle import handle_of
-from fencedlock._api.locks import FairLock as _FairLock
-from fencedlock._api.locks import Lock as _Lock
-from fencedlock._api.locks import RLock as _RLock
-from fencedlock._api.rwlock import RWLock as _RWLock
-from fencedlock._api.semaphore import BoundedSemaphore as _BoundedSemaphore
-from fencedlock._api.semaphore import Semaphore as _Semaphore
-from fencedlock._api.spec import LockOptions
+import fencedlock
 from fencedlock._backends.urls import parsed, without_password
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
@@ -33,7 +30,8 @@ from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime import lifecycle
-from fencedlock._runtime.callbacks import Callbacks
+from fencedlock._runtime.callbacks import Callbacks, LossCallback
+from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.holding import sync_depth
 from fencedlock._runtime.local_queues import (
     BATCH_REQUEST_SECONDS,
@@ -71,7 +69,16 @@ class Recipe(NamedTuple):
         return f"Recipe({without_password(self.url)!r})"
 
 
-class Client(BaseClient):
+class LockOptions(TypedDict, total=False):
+    """The keyword arguments that all locks accept. :class:`fencedlock.RLock` describes them."""
+
+    ttl: float | timedelta | None
+    max_hold: float | timedelta | None
+    on_lost: LossCallback | None
+    raise_on_release_error: bool
+
+
+class Client:
     """A client of one lock server, created by :func:`connect` or :func:`configure`.
 
     A client keeps track of every lock that this process holds or waits for on that server, and
@@ -122,7 +129,9 @@ class Client(BaseClient):
         self, callback: Callable[..., object], hold: Hold
     ) -> Callable[..., object] | None:
         """Bind a callback to a new lock object, because the object that acquired is gone."""
-        lock = self.RLock(hold.bound.name)
+        from fencedlock._api.handle import handle_of
+
+        lock = self.RLock(hold.bound.name)  # The handle does not keep its lock alive.
         return handle_of(lock).bind_callback(callback, hold)
 
     @property
@@ -172,7 +181,7 @@ class Client(BaseClient):
         # A copy with its own connections and threads would wait for the locks that this one holds.
         return self
 
-    def RLock(self, name: str, **options: Unpack[LockOptions]) -> _RLock:  # noqa: N802
+    def RLock(self, name: str, **options: Unpack[LockOptions]) -> fencedlock.RLock:  # noqa: N802
         """Create a :class:`fencedlock.RLock` that uses this client.
 
         Args:
@@ -183,9 +192,11 @@ class Client(BaseClient):
         Returns:
             A new lock object. The lock is not acquired yet.
         """
-        return _RLock(name, client=self, **options)
+        from fencedlock._api.locks import RLock
 
-    def Lock(self, name: str, **options: Unpack[LockOptions]) -> _Lock:  # noqa: N802
+        return RLock(name, client=self, **options)
+
+    def Lock(self, name: str, **options: Unpack[LockOptions]) -> fencedlock.Lock:  # noqa: N802
         """Create a :class:`fencedlock.Lock` that uses this client.
 
         Args:
@@ -196,9 +207,11 @@ class Client(BaseClient):
         Returns:
             A new lock object. The lock is not acquired yet.
         """
-        return _Lock(name, client=self, **options)
+        from fencedlock._api.locks import Lock
 
-    def FairLock(self, name: str, **options: Unpack[LockOptions]) -> _FairLock:  # noqa: N802
+        return Lock(name, client=self, **options)
+
+    def FairLock(self, name: str, **options: Unpack[LockOptions]) -> fencedlock.FairLock:  # noqa: N802
         """Create a :class:`fencedlock.FairLock` that uses this client.
 
         Args:
@@ -209,11 +222,13 @@ class Client(BaseClient):
         Returns:
             A new lock object. The lock is not acquired yet.
         """
-        return _FairLock(name, client=self, **options)
+        from fencedlock._api.locks import FairLock
+
+        return FairLock(name, client=self, **options)
 
     def Semaphore(  # noqa: N802
         self, name: str, value: int = 1, **options: Unpack[LockOptions]
-    ) -> _Semaphore:
+    ) -> fencedlock.Semaphore:
         """Create a :class:`fencedlock.Semaphore` that uses this client.
 
         Args:
@@ -225,11 +240,13 @@ class Client(BaseClient):
         Returns:
             A new semaphore object.
         """
-        return _Semaphore(name, value, client=self, **options)
+        from fencedlock._api.semaphore import Semaphore
+
+        return Semaphore(name, value, client=self, **options)
 
     def BoundedSemaphore(  # noqa: N802
         self, name: str, value: int = 1, **options: Unpack[LockOptions]
-    ) -> _BoundedSemaphore:
+    ) -> fencedlock.BoundedSemaphore:
         """Create a :class:`fencedlock.BoundedSemaphore` that uses this client.
 
         Args:
@@ -241,11 +258,13 @@ class Client(BaseClient):
         Returns:
             A new semaphore object.
         """
-        return _BoundedSemaphore(name, value, client=self, **options)
+        from fencedlock._api.semaphore import BoundedSemaphore
+
+        return BoundedSemaphore(name, value, client=self, **options)
 
     def RWLock(  # noqa: N802
         self, name: str, **options: Unpack[LockOptions]
-    ) -> _RWLock:
+    ) -> fencedlock.RWLock:
         """Create a :class:`fencedlock.RWLock` that uses this client.
 
         Args:
@@ -256,11 +275,13 @@ class Client(BaseClient):
         Returns:
             A new read-write lock object.
         """
-        return _RWLock(name, client=self, **options)
+        from fencedlock._api.rwlock import RWLock
+
+        return RWLock(name, client=self, **options)
 
     def Election(  # noqa: N802
         self, name: str, *, candidate: str = "", **options: Unpack[LockOptions]
-    ) -> _Election:
+    ) -> fencedlock.Election:
         """Create a :class:`fencedlock.Election` that uses this client.
 
         Args:
@@ -273,7 +294,9 @@ class Client(BaseClient):
         Returns:
             A new election object, which is not campaigning yet.
         """
-        return _Election(name, candidate=candidate, client=self, **options)
+        from fencedlock._api.election import Election
+
+        return Election(name, candidate=candidate, client=self, **options)
 
     def statistics(self, groups: Iterable[str] = ()) -> Statistics:
         """Start collecting metrics for this client's locks, and return them.
@@ -549,6 +572,31 @@ class Client(BaseClient):
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def state_of(client: Client) -> ClientState:
+    """Return the runtime state of a client. The rest of the package has no other way to it."""
+    return client._state  # noqa: SLF001 - this module defines the field
+
+
+def realm_of(client: Client) -> str:
+    """Return a string that identifies the server and the namespace of a client.
+
+    Clients that were created with the same URL and namespace have the same realm, in any process.
+    """
+    return client._realm()  # noqa: SLF001 - this module defines the method
+
+
+class ClientForLock:
+    """Stands for the client in the pickle of a lock, and is unpickled as the client to use."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self._name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        make, arguments = self._client.__reduce__()
+        return make, (*arguments, self._name)
 
 
 def recipe_if_any(client: Client) -> Recipe | None:

@@ -13,10 +13,9 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypedDict, Unpack, cast
+from typing import Any, TypedDict, Unpack
 
-from fencedlock._api.base_client import find_default_client_by, realm_of, state_of
-from fencedlock._api.client import Client, Recipe, recipe_of
+from fencedlock._api.client import Client, Recipe, realm_of, recipe_of, state_of
 from fencedlock._api.django_tests import close_with_test_databases, inherit_databases
 from fencedlock._api.parent_settings import (
     IMPLICIT_SITE,
@@ -26,8 +25,7 @@ from fencedlock._api.parent_settings import (
     current_call,
     other_locks,
 )
-from fencedlock._api.required_features import check_required_features
-from fencedlock._api.route import route_of
+from fencedlock._api.required_features import RequiredFeature, check_required_features
 from fencedlock._backends.postgresql import django
 from fencedlock._backends.registry import backend_factory, capabilities_by_scheme, place_of
 from fencedlock._backends.url_objects import unwrapped
@@ -58,7 +56,6 @@ from fencedlock._platform.workers import (
 )
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.statistics import Statistics
-from fencedlock._token import split_slot
 from fencedlock.errors import ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
@@ -559,6 +556,11 @@ def default_client() -> Client:
         return _become_default((_reconnect or _connect_unconfigured)(), _reconnect)
 
 
+def existing_default_client() -> Client | None:
+    """Return the default client, which may be closed, without creating one."""
+    return _default
+
+
 def _connect_unconfigured() -> Client:
     """Create the default client of a process that has not called :func:`configure`."""
     if is_isolated_interpreter():
@@ -677,7 +679,18 @@ def _chosen_default() -> Client | None:
     return None if client is None or (client.closed and _reconnect is None) else client
 
 
+def declare_feature(required: RequiredFeature, client: Client | None) -> None:
+    """Check a lock's own client, or else the present and all later default clients."""
+    if client is None:
+        if (capabilities := _default_capabilities()) is not None:
+            capabilities.require(required.feature, required.what, required.lock)
+        required.check_later_defaults()
+    elif issubclass(type(client), Client):  # isinstance() would resolve a lazy proxy
+        required.check(client)
+
+
 def _default_capabilities() -> Capabilities | None:
+    """Return what the default client supports, without creating it. None if that is not known."""
     client = _chosen_default()
     if client is not None:
         return state_of(client).backend.capabilities
@@ -686,17 +699,8 @@ def _default_capabilities() -> Capabilities | None:
     return capabilities_by_scheme(os.environ.get(URL_VARIABLE, ""))
 
 
-find_default_client_by(default_client, lambda: _default, _default_capabilities)
 send_to_workers(_Inheritance())
 in_child("clients", _note_fork)
-
-
-def default_client_for(lock: str) -> Client:
-    """Return the client that a token's lock uses now, if it was created without ``client=``.
-
-    While this process holds the lock, that can be an earlier default client.
-    """
-    return cast("Client", route_of(split_slot(lock).name).follow())
 
 
 def follow_statistics(

@@ -17,8 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
-from fencedlock._api.base_client import state_of
-from fencedlock._api.client import Client
+from fencedlock._api.client import Client, state_of
 from fencedlock._backends.postgresql import django
 
 if TYPE_CHECKING:

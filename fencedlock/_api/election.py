@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from fencedlock._api.arguments import explaining_arguments, lock_timeout, seconds_to_wait
-from fencedlock._api.base_client import BaseClient
 from fencedlock._api.candidacy import (
     BaseTerm,
     Candidacy,
@@ -22,6 +21,7 @@ from fencedlock._api.candidacy import (
     find_leader,
     may_campaign_again,
 )
+from fencedlock._api.client import Client
 from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.spec import LockKind, LockSpec, Primitive
@@ -152,7 +152,7 @@ class BaseElection(Primitive, Generic[_Term]):
         name: str,
         *,
         candidate: str = "",
-        client: BaseClient | None = None,
+        client: Client | None = None,
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,

@@ -22,7 +22,7 @@ from datetime import timedelta
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from fencedlock._api.arguments import FOR_EVER
-from fencedlock._api.base_client import BaseClient
+from fencedlock._api.client import Client
 from fencedlock._api.route import Route
 from fencedlock._api.spec import Binding, LockSpec
 from fencedlock._core.capabilities import Feature
@@ -194,7 +194,7 @@ class Handle:
         )
 
     @property
-    def client(self) -> BaseClient:
+    def client(self) -> Client:
         """The client of the lock."""
         return self.spec.bind().client
 

@@ -15,8 +15,8 @@ from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
 from fencedlock._api.arguments import FOR_EVER
-from fencedlock._api.base_client import realm_of
 from fencedlock._api.base_lock import BaseLock
+from fencedlock._api.client import realm_of
 from fencedlock._api.handle import handle_of
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds

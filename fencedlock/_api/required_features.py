@@ -11,7 +11,7 @@ import gc
 import weakref
 from dataclasses import dataclass
 
-from fencedlock._api.base_client import BaseClient, default_capabilities, state_of
+from fencedlock._api.client import Client, state_of
 from fencedlock._core.capabilities import Feature
 
 
@@ -25,21 +25,13 @@ class RequiredFeature:
     lock: str
     """The name of the lock, or a decorator's template for it."""
 
-    def check(self, client: BaseClient) -> None:
+    def check(self, client: Client) -> None:
         """Raise ConfigurationError if the backend of the client lacks the feature."""
         state_of(client).backend.capabilities.require(self.feature, self.what, self.lock)
 
-    def declare(self, client: BaseClient | None) -> None:
-        """Check the lock's own client, or else the present and all later default clients.
-
-        Later default clients are checked for as long as somebody refers to this object.
-        """
-        if client is None:
-            if (capabilities := default_capabilities()) is not None:
-                capabilities.require(self.feature, self.what, self.lock)
-            _of_default_client[id(self)] = self
-        elif issubclass(type(client), BaseClient):  # isinstance() would resolve a lazy proxy
-            self.check(client)
+    def check_later_defaults(self) -> None:
+        """Check each new default client, for as long as somebody refers to this object."""
+        _of_default_client[id(self)] = self
 
 
 _of_default_client: weakref.WeakValueDictionary[int, RequiredFeature] = (
@@ -48,7 +40,7 @@ _of_default_client: weakref.WeakValueDictionary[int, RequiredFeature] = (
 """What the locks without a client of their own require. Single operations need no mutex."""
 
 
-def check_required_features(client: BaseClient) -> None:
+def check_required_features(client: Client) -> None:
     """Raise ConfigurationError if a lock that follows the default client can't use this client."""
     capabilities = state_of(client).backend.capabilities
     if any(each.feature not in capabilities for each in _declared()):

@@ -11,16 +11,13 @@ from __future__ import annotations
 
 import weakref
 
-from fencedlock._api.base_client import (
-    BaseClient,
-    existing_default_client,
-    find_default_client,
-    state_of,
-)
+from fencedlock._api.client import Client, state_of
+from fencedlock._api.connecting import default_client, existing_default_client
 from fencedlock._core.claims import Hold
 from fencedlock._platform.process import in_child, initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.client_state import ClientState
+from fencedlock._token import split_slot
 
 
 class Route:
@@ -33,7 +30,7 @@ class Route:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self.client: BaseClient | None = None
+        self.client: Client | None = None
         self.state: ClientState | None = None
         self.pins: dict[object, None] = {}
         """A key for each acquisition in progress, which keeps the route from moving.
@@ -43,7 +40,7 @@ class Route:
         Interrupts: no call. The acquisition uses a ``del`` statement.
         """
 
-    def follow(self, pin: object = None) -> BaseClient:
+    def follow(self, pin: object = None) -> Client:
         """Move to the default client unless the name is in use, and return the client to use.
 
         Args:
@@ -54,7 +51,7 @@ class Route:
         """
         if not initialized[0]:
             reset_if_forked()
-        default = find_default_client()
+        default = default_client()
         with STATE_MUTEX:
             if self.client is not default and not self._is_in_use():
                 self.state = state_of(default)
@@ -109,6 +106,14 @@ def route_of(name: str) -> Route:
     created = Route(name)
     with STATE_MUTEX:
         return _routes.setdefault(name, created)
+
+
+def default_client_for(lock: str) -> Client:
+    """Return the client that a token's lock uses now, if it was created without ``client=``.
+
+    While this process holds the lock, that can be an earlier default client.
+    """
+    return route_of(split_slot(lock).name).follow()
 
 
 def _forget_pins() -> None:

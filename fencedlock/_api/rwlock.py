@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any, Unpack
 
 from fencedlock._api.arguments import explaining_arguments, seconds_to_wait
-from fencedlock._api.base_client import BaseClient
+from fencedlock._api.client import Client, LockOptions
 from fencedlock._api.handle import Handle, handle_of
 from fencedlock._api.locks import CallerOwnedLock
-from fencedlock._api.spec import LockKind, LockOptions, Primitive
+from fencedlock._api.spec import LockKind, Primitive
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import READ, WRITE, PermitRequest
 from fencedlock._runtime.callbacks import LossCallback
@@ -127,7 +127,7 @@ class WriteLock(CallerOwnedLock):
     _kind = WRITER
 
     def __init__(
-        self, name: str, *, client: BaseClient | None = None, **options: Unpack[LockOptions]
+        self, name: str, *, client: Client | None = None, **options: Unpack[LockOptions]
     ) -> None:
         # After a downgrade, a release of this lock ends the read hold.
         self._read = ReadLock(name, client=client, **options)
@@ -245,7 +245,7 @@ class RWLock(BaseRWLock):
         self,
         name: str,
         *,
-        client: BaseClient | None = None,
+        client: Client | None = None,
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from fencedlock._api.arguments import checked_count, explaining_arguments
-from fencedlock._api.base_client import BaseClient
+from fencedlock._api.client import Client
 from fencedlock._api.handle import handle_of
 from fencedlock._api.ledger import Ledger, Statement
 from fencedlock._api.locks import ObjectOwnedLock
@@ -105,7 +105,7 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
         name: str,
         value: int = 1,
         *,
-        client: BaseClient | None = None,
+        client: Client | None = None,
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,

@@ -6,9 +6,10 @@ import inspect
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, NamedTuple, Protocol, Self, TypedDict
+from typing import Any, NamedTuple, Protocol, Self
 
-from fencedlock._api.base_client import BaseClient, ClientForLock, state_of
+from fencedlock._api.client import Client, ClientForLock, LockOptions, state_of
+from fencedlock._api.connecting import declare_feature
 from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.route import Route, route_of
 from fencedlock._core.capabilities import Feature
@@ -19,16 +20,6 @@ from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callbacks import LossCallback, check_callback, finish_coroutine
 from fencedlock._runtime.client_state import LockEntry
 from fencedlock.errors import ConfigurationError
-
-
-class LockOptions(TypedDict, total=False):
-    """The keyword arguments that all locks accept. :class:`fencedlock.RLock` describes them."""
-
-    ttl: float | timedelta | None
-    max_hold: float | timedelta | None
-    on_lost: LossCallback | None
-    raise_on_release_error: bool
-
 
 _DEFAULT_OPTIONS = LockOptions(ttl=None, max_hold=None, on_lost=None, raise_on_release_error=True)
 
@@ -80,7 +71,7 @@ class LockKind(NamedTuple):
 class Binding:
     """The settings of a lock that depend on its client."""
 
-    client: BaseClient
+    client: Client
     entry: LockEntry
     lease_seconds: float
 
@@ -101,13 +92,13 @@ class LockSpec:
         self,
         name: str,
         kind: LockKind,
-        client: BaseClient | None,
+        client: Client | None,
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,
         raise_on_release_error: bool = True,
     ) -> None:
-        if client is not None and not isinstance(client, BaseClient):
+        if client is not None and not isinstance(client, Client):
             raise ConfigurationError(
                 f"client must be a fencedlock.Client, not a {type(client).__name__}: pass the "
                 "result of fencedlock.connect()"
@@ -129,7 +120,7 @@ class LockSpec:
         if kind.permit_request is not None:
             what = f"{kind.permit_request.kind}s"
             self._required = RequiredFeature(Feature.SHARED_LOCKS, what, self.name)
-            self._required.declare(client)
+            declare_feature(self._required, client)
         self.binding: Binding | None = None if client is None else self._binding_to(client)
         self.route: Route | None = route_of(self.name) if client is None else None
 
@@ -147,7 +138,7 @@ class LockSpec:
                     self.binding = binding
         return binding
 
-    def _binding_to(self, client: BaseClient) -> Binding:
+    def _binding_to(self, client: Client) -> Binding:
         state = state_of(client)
         lease_seconds = self.ttl or state.ttl
         if self.max_hold is not None:

@@ -14,9 +14,8 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
-from fencedlock._api.base_client import state_of
 from fencedlock._api.candidacy import LABEL
-from fencedlock._api.client import Client
+from fencedlock._api.client import Client, state_of
 from fencedlock._api.connecting import connect
 from fencedlock._core.claims import KEPT
 from fencedlock._core.info import Holder, LockInfo, tokens_in_use

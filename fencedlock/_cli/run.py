@@ -22,9 +22,8 @@ from typing import Any, NoReturn
 assert sys.platform != "win32"  # The command refuses to start there.
 
 from fencedlock._api.arguments import seconds_to_wait
-from fencedlock._api.base_client import realm_of, state_of
 from fencedlock._api.candidacy import Retries, can_pass, label_as_candidate
-from fencedlock._api.client import Client, recipe_of
+from fencedlock._api.client import Client, realm_of, recipe_of, state_of
 from fencedlock._api.connecting import URL_VARIABLE, connect
 from fencedlock._api.handle import handle_of, hurry_releases
 from fencedlock._api.multi import MultiLock, group_of

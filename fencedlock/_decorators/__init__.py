@@ -28,6 +28,7 @@ from fencedlock._api import locks
 from fencedlock._api.arguments import checked_count, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
 from fencedlock._api.client import Client
+from fencedlock._api.connecting import declare_feature
 from fencedlock._api.handle import ObjectOwned, handle_of
 from fencedlock._api.permits import MAX_VALUE, BasePermit
 from fencedlock._api.required_features import RequiredFeature
@@ -310,7 +311,7 @@ def limited(
 
 def _declare(required: RequiredFeature, client: Client | None, make: Callable[..., object]) -> None:
     """Declare a feature for as long as the decorated function, which refers to ``make``, exists."""
-    required.declare(client)
+    declare_feature(required, client)
     vars(make)["required"] = required
 
 

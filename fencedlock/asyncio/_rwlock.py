@@ -7,10 +7,9 @@ from datetime import timedelta
 from typing import Any, Unpack
 
 from fencedlock._api.arguments import explaining_arguments
-from fencedlock._api.base_client import BaseClient
+from fencedlock._api.client import Client, LockOptions
 from fencedlock._api.handle import handle_of
 from fencedlock._api.rwlock import READER, WRITER, BaseRWLock, Sides
-from fencedlock._api.spec import LockOptions
 from fencedlock._runtime.callbacks import LossCallback
 from fencedlock._runtime.owners import Caller, acting_for, current_owner
 from fencedlock._runtime.task_driver import Release
@@ -41,7 +40,7 @@ class WriteLock(CallerOwnedLock):
     _kind = for_tasks(WRITER)
 
     def __init__(
-        self, name: str, *, client: BaseClient | None = None, **options: Unpack[LockOptions]
+        self, name: str, *, client: Client | None = None, **options: Unpack[LockOptions]
     ) -> None:
         # After a downgrade, a release of this lock ends the read hold.
         self._read = ReadLock(name, client=client, **options)
@@ -137,7 +136,7 @@ class RWLock(BaseRWLock):
         self,
         name: str,
         *,
-        client: BaseClient | None = None,
+        client: Client | None = None,
         ttl: float | timedelta | None = None,
         max_hold: float | timedelta | None = None,
         on_lost: LossCallback | None = None,

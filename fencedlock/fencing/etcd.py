@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
-from fencedlock._api.base_client import state_of
-from fencedlock._api.client import Client
-from fencedlock._api.connecting import default_client, default_client_for, default_namespace
+from fencedlock._api.client import Client, state_of
+from fencedlock._api.connecting import default_client, default_namespace
+from fencedlock._api.route import default_client_for
 from fencedlock._backends.etcd import messages
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._backends.etcd.connections import RANGE, TXN, ReadyConnections, is_ready_client

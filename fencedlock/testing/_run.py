@@ -25,9 +25,8 @@ from typing import Any, ClassVar, NamedTuple
 import pytest
 
 from fencedlock._api.arguments import lock_timeout
-from fencedlock._api.base_client import state_of
 from fencedlock._api.candidacy import leader_in
-from fencedlock._api.client import Client
+from fencedlock._api.client import Client, state_of
 from fencedlock._api.connecting import connect
 from fencedlock._api.handle import handle_of
 from fencedlock._api.locks import ObjectOwnedLock

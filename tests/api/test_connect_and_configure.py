@@ -12,7 +12,7 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
-from fencedlock._api.base_client import realm_of
+from fencedlock._api.client import realm_of
 from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer
 

@@ -158,6 +158,12 @@ def test_a_class_can_be_the_spec_of_a_mock(cls: type) -> None:
     fake.__aexit__.assert_awaited_once()
 
 
+def test_a_clients_method_can_replace_a_lock_class(connect: Connect, name: str) -> None:
+    client = connect("memory://")
+    with mock.patch("fencedlock.RLock", client.RLock), fencedlock.RLock(name):
+        assert client.inspect(name).locked
+
+
 def test_only_properties_raise_an_attribute_error(connect: Connect, name: str) -> None:
     permit = connect("memory://").Semaphore(name).permit()
     assert not hasattr(permit, "token")

@@ -15,9 +15,8 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock._api.client import recipe_of
+from fencedlock._api.client import LockOptions, recipe_of
 from fencedlock._api.connecting import Settings
-from fencedlock._api.spec import LockOptions
 from fencedlock._decorators import Options
 from fencedlock.fencing.redis import RedisFence
 from tests.docs.test_reference import MODULES, NEEDS_A_DJANGO_PROJECT, is_ours

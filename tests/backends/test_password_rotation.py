@@ -16,8 +16,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock._api.base_client import realm_of
-from fencedlock._api.client import recipe_of
+from fencedlock._api.client import realm_of, recipe_of
 from fencedlock._core.passwords import MAX_LATE_CALLS, Password
 from tests.support.any_server import any_kind_of
 from tests.support.fixture_types import Connect, NewContender

@@ -25,8 +25,7 @@ from hypothesis import strategies as st
 
 import fencedlock
 from fencedlock._api import connecting
-from fencedlock._api.base_client import realm_of
-from fencedlock._api.client import recipe_of
+from fencedlock._api.client import realm_of, recipe_of
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd.connect import settings_of
 from fencedlock._backends.redis.clients import client_of

@@ -167,7 +167,7 @@ def test_a_thousand_waiters_raise_in_an_outage_and_survive_data_loss(
     holder.acquire()
     expected = BackendUnavailableError if event == "outage" else type(None)
     assert all(isinstance(each, expected) for each in asyncio.run(main()))
-    handle_of(holder).client.close()  # type: ignore[attr-defined]
+    handle_of(holder).client.close()
 
 
 def test_the_backlog_of_an_rlock_does_not_flood_the_server_after_an_outage(
