@@ -7,9 +7,6 @@ import fencedlock
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from from_code import restore_private_modules
-
-restore_private_modules()
 
 project = "fencedlock"
 author = "The fencedlock developers"

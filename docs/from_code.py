@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import ast
-import inspect
-import sys
 import tomllib
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -72,17 +69,6 @@ def _described(module: str) -> list[str]:
 def _first_line(file: Path) -> str:
     text = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
     return text.partition("\n")[0]
-
-
-def restore_private_modules() -> None:
-    """Undo ``claim_names`` for classes, because autodoc finds their source by ``__module__``."""
-    import_module("fencedlock.asyncio")
-    import_module("fencedlock.statistics")
-    for name, module in sys.modules.copy().items():
-        if name.startswith("fencedlock.") and "._" in name:
-            for node in ast.parse(inspect.getsource(module)).body:
-                if isinstance(node, ast.ClassDef):
-                    getattr(module, node.name).__module__ = name
 
 
 def setup(app: Sphinx) -> dict[str, bool]:

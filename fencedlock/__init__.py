@@ -7,11 +7,9 @@ then use :class:`RLock` in a ``with`` statement.
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from fencedlock._api.base_lock import unpickle_lock as unpickle_lock
 from fencedlock._api.candidacy import Leader
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import configure, connect, default_client
-from fencedlock._api.connecting import unpickle_client as unpickle_client
 from fencedlock._api.election import Election, Term
 from fencedlock._api.locks import FairLock, Lock, RLock
 from fencedlock._api.multi import MultiLock
@@ -19,7 +17,6 @@ from fencedlock._api.rwlock import ReadLock, RWLock, WriteLock
 from fencedlock._api.semaphore import BoundedSemaphore, Permit, Semaphore
 from fencedlock._core.info import Blocker, Holder, LockInfo, Waiter
 from fencedlock._decorators import assert_held, exclusive, limited, requires
-from fencedlock._exports import claim_names as _claim_names
 from fencedlock._platform.imports import resolve_lazy_imports as _resolve_lazy_imports
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._token import FencingToken
@@ -83,9 +80,6 @@ __all__ = [
 ]
 
 _resolve_lazy_imports()
-_claim_names(__name__, __all__)
-# Only pickles call these functions, and they need a path that stays when the code moves.
-_claim_names(__name__, ["unpickle_client", "unpickle_lock"])
 
 if TYPE_CHECKING:
     from fencedlock import asyncio as asyncio

@@ -4,9 +4,6 @@ To export the metrics, use :class:`fencedlock.contrib.prometheus.Collector` or
 :func:`fencedlock.contrib.opentelemetry.instrument`.
 """
 
-from fencedlock._exports import claim_names as _claim_names
 from fencedlock._runtime.statistics import BOUNDS, METRICS, Event, Sample, Statistics
 
 __all__ = ["BOUNDS", "METRICS", "Event", "Sample", "Statistics"]
-
-_claim_names(__name__, __all__)

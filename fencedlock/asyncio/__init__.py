@@ -4,7 +4,6 @@ Each class shares its locks with the blocking class of the same name in :mod:`fe
 the same clients.
 """
 
-from fencedlock._exports import claim_names as _claim_names
 from fencedlock._platform.imports import resolve_lazy_imports as _resolve_lazy_imports
 from fencedlock.asyncio._election import Election, Term
 from fencedlock.asyncio._locks import FairLock, Lock, RLock
@@ -28,4 +27,3 @@ __all__ = [
 ]
 
 _resolve_lazy_imports()
-_claim_names(__name__, __all__)

@@ -185,13 +185,7 @@ def test_an_unused_rlock_object_reports_the_current_hold(name: str) -> None:
 
 
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
-def test_help_shows_no_public_method_under_a_private_class(package: Any) -> None:
-    classes = [each for name in package.__all__ if inspect.isclass(each := getattr(package, name))]
-    hidden = [
-        f"{cls.__name__}.{member.name}"
-        for cls in classes
-        for member in inspect.classify_class_attrs(cls)
-        if "._" in member.defining_class.__module__ and not member.name.startswith("_")
-    ]
-    assert not hidden
-    assert "acquire" not in vars(package.FairLock)
+def test_help_shows_the_inherited_methods(package: Any) -> None:
+    text = pydoc.plain(pydoc.render_doc(package.FairLock))
+    for method in ("acquire", "release", "ensure_held"):
+        assert f" {method}(" in text

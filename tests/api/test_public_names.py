@@ -65,10 +65,12 @@ def test_every_pinned_module_exists() -> None:
 
 
 @pytest.mark.parametrize("name", ["fencedlock", "fencedlock.asyncio", "fencedlock.statistics"])
-def test_public_names_report_no_private_module(name: str) -> None:
+def test_inspect_finds_the_source_of_each_public_class_and_function(name: str) -> None:
     package = importlib.import_module(name)
-    modules = {getattr(getattr(package, each), "__module__", name) for each in package.__all__}
-    assert modules <= {name, "fencedlock.errors"}
+    for each in package.__all__:
+        value = getattr(package, each)
+        if callable(value):
+            assert re.search(rf"^(class|def) {each}\b", inspect.getsource(value), re.MULTILINE)
 
 
 if __name__ == "__main__":

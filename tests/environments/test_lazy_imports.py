@@ -27,15 +27,6 @@ def test_a_lock_finds_the_default_client(monkeypatch: pytest.MonkeyPatch) -> Non
     assert output_of("from fencedlock import RLock; print(RLock('x').acquire())") == "True"
 
 
-def test_public_classes_have_their_public_paths() -> None:
-    program = """if True:
-        import fencedlock.asyncio, fencedlock.statistics
-        for cls in fencedlock.RLock, fencedlock.asyncio.RLock, fencedlock.statistics.Event:
-            print(cls.__module__)
-    """
-    assert output_of(program) == "fencedlock\nfencedlock.asyncio\nfencedlock.statistics"
-
-
 def test_other_imports_stay_lazy() -> None:
     program = """if True:
         import sys, fencedlock, redis
