@@ -16,7 +16,11 @@ from functools import partial
 from typing import Any, TypedDict, Unpack
 
 from fencedlock._api.client import Client, Recipe, realm_of, recipe_of, state_of
-from fencedlock._api.django_tests import close_with_test_databases, inherit_databases
+from fencedlock._api.django_tests import (
+    close_outdated_clients,
+    close_with_test_databases,
+    inherit_databases,
+)
 from fencedlock._api.parent_settings import (
     IMPLICIT_SITE,
     Call,
@@ -91,6 +95,8 @@ _has_forked_default = False
 """True in a forked child until its first :func:`configure`, which sets ``_parent_settings``."""
 _has_asked = False
 """True if this worker has called :func:`configure` after it had started, and not by an import."""
+_has_django_clients = False
+"""True once there is a client of ``django://``. Other programs need not look for test databases."""
 _followers: list[Callable[[Client], None]] = []
 """The functions to call with a client before it becomes the default client."""
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
@@ -306,6 +312,7 @@ def _connect(
     ``environment`` has the variables that apply to this target.
     ``origin`` is passed if the client is being unpickled.
     """
+    global _has_django_clients
     callbacks = Callbacks(*(given.get(name) for name in Callbacks._fields)).checked()
     address = parsed(target) if isinstance(target, str) else None
     settings = {}
@@ -351,6 +358,7 @@ def _connect(
     )
     if address is not None and address.scheme == "django":
         close_with_test_databases(client)
+        _has_django_clients = True
     if recipe is not None:
         with _mutex:
             _by_origin[recipe.origin] = client
@@ -547,6 +555,8 @@ def default_client() -> Client:
         ConfigurationError: This is a worker that can't inherit the settings of its parent, or whose
             imports or environment select other locks than its parent's.
     """
+    if _has_django_clients:
+        close_outdated_clients()
     client = _default
     if client is not None and not client.closed:
         return client  # without the mutex, because every outermost acquisition comes here

@@ -3,32 +3,38 @@
 A client stays with the database to which it first connected, and PostgreSQL neither copies nor
 drops a database that has connections. The default client is opened again at its next use.
 
-A test process that is not forked imports the project first, and switches to its test database
-afterwards. The clients are closed at that moment too.
+Django has no signal for these steps, but it opens a special connection before each of them, for
+which it sends ``connection_created``. A client is closed only during a test run, or if a test
+database is involved, as with ``manage.py testserver``.
 
-Django sends no signal at these moments, so its methods are wrapped. Its own runner and
-pytest-django both call them.
+A test process that is not forked imports the project first, and then switches to its test database
+without any signal. Each use of the default client therefore looks for such a switch too.
 """
 
 from __future__ import annotations
 
-import functools
-import weakref
-from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from fencedlock._api.client import Client, state_of
 from fencedlock._backends.postgresql import django
+from fencedlock._platform.threads import SharedWeakSet
 
 if TYPE_CHECKING:
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
     from fencedlock._backends.postgresql.backend import PostgreSQLBackend
 
-_clients: weakref.WeakSet[Client] = weakref.WeakSet()
+_MAINTENANCE_ALIAS = "__no_db__"
+"""The alias of the connection on which Django creates, copies and drops databases."""
+
+_clients: SharedWeakSet[Client] = SharedWeakSet()
 
 
 def close_with_test_databases(client: Client) -> None:
     """Register a client of ``django://``."""
-    _wrap_methods()
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(_on_connection)  # Django ignores a receiver that it already has.
     _clients.add(client)
 
 
@@ -37,27 +43,39 @@ def inherit_databases(parent: django.Databases | None) -> None:
     own = django.own_databases()
     django.require_databases(parent)
     if parent not in (None, own):
-        _close_connected_clients()
-
-
-@functools.cache
-def _wrap_methods() -> None:
-    from django.db.backends.base.creation import BaseDatabaseCreation
-
-    for name in ("create_test_db", "clone_test_db", "setup_worker_connection", "destroy_test_db"):
-        setattr(BaseDatabaseCreation, name, _closing_first(getattr(BaseDatabaseCreation, name)))
-
-
-def _closing_first(method: Callable[..., object]) -> Callable[..., object]:
-    @functools.wraps(method)
-    def wrapper(*args: object, **kwargs: object) -> object:
-        _close_connected_clients()
-        return method(*args, **kwargs)
-
-    return wrapper
-
-
-def _close_connected_clients() -> None:
-    for client in list(_clients):
-        if cast("PostgreSQLBackend", state_of(client).backend).has_chosen_database:
+        for client in _connected_clients():
             client.close()
+
+
+def close_outdated_clients() -> None:
+    """In a test run, close the clients of a database that Django no longer uses."""
+    if django.are_tests_running():
+        for client, database in _connected_clients().items():
+            if _is_outdated(database):
+                client.close()
+
+
+def _on_connection(connection: BaseDatabaseWrapper, **_: object) -> None:
+    for client, database in _connected_clients().items():
+        if connection.alias == _MAINTENANCE_ALIAS:
+            # In a test run, the real database may be the template of the test database.
+            if database.has_test_name or django.are_tests_running():
+                client.close()
+        elif connection.alias == database.alias and _is_outdated(database):
+            client.close()
+
+
+def _is_outdated(database: django.Database) -> bool:
+    """Return True if Django has since switched the alias to or from a test database."""
+    current = django.current_database(database.alias)
+    return current != database and (current.has_test_name or database.has_test_name)
+
+
+def _connected_clients() -> dict[Client, django.Database]:
+    """Return the open clients that have chosen their database."""
+    connected = {}
+    for client in _clients:
+        database = cast("PostgreSQLBackend", state_of(client).backend).django_database
+        if database is not None and not client.closed:
+            connected[client] = database
+    return connected

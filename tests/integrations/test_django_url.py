@@ -129,6 +129,63 @@ def test_locks_use_the_test_database_without_blocking_clone_or_drop(
     assert project.server.sql(query, [project.name]) == [(project.name,)]
 
 
+SPAWNED = """
+import multiprocessing
+from django.test import TransactionTestCase
+
+multiprocessing.set_start_method("spawn", force=True)
+with fencedlock.RLock("at startup"):  # in each test process, before it switches its database
+    pass
+
+class First(TransactionTestCase):
+    def test_lock_before_the_first_query(self):
+        pay()
+
+class Second(First):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_a_spawned_test_process_leaves_the_database_that_it_used_at_startup(
+    project: Project,
+) -> None:
+    assert "Ran 2 tests" in project.run(SPAWNED, "test", "shop.models", "--parallel", "2")
+    assert project.lock_keys() == ["fencedlock/at startup"]
+
+
+WITHOUT_RUNNER = """
+from django.test.utils import setup_databases, teardown_databases
+
+def main():
+    with fencedlock.RLock("at startup"):
+        pass
+    databases = setup_databases(verbosity=0, interactive=False)
+    pay()
+    teardown_databases(databases, verbosity=0)
+"""
+
+
+@pytest.mark.slow
+def test_locks_follow_a_test_database_that_no_test_runner_has_created(project: Project) -> None:
+    """``manage.py testserver`` also creates its database without setting up a test environment."""
+    project.run(WITHOUT_RUNNER, "shell", "-c", "import shop.models; shop.models.main()")
+    assert project.lock_keys() == ["fencedlock/at startup"]
+
+
+MAINTENANCE = """
+with LOCK, connection._nodb_cursor():  # as code does that creates a database for a new tenant
+    connection.settings_dict["NAME"] = "postgres"
+    connection.ensure_connection()
+    print("locked:", LOCK.locked())
+"""
+
+
+@pytest.mark.slow
+def test_no_client_is_closed_outside_a_test_run(project: Project) -> None:
+    assert "locked: True" in project.run(MAINTENANCE, "check")
+
+
 IN_MEMORY = """
 class First(SimpleTestCase):
     def test_lock(self):

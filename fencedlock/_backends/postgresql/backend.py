@@ -14,6 +14,7 @@ from urllib.parse import unquote
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
+from fencedlock._backends.postgresql.django import Database
 from fencedlock._backends.postgresql.keys import full_name
 from fencedlock._backends.postgresql.lock import PostgreSQLLock
 from fencedlock._backends.postgresql.polling import Pollers
@@ -49,9 +50,9 @@ class PostgreSQLBackend(Backend):
         self._unconfirmed = UnconfirmedReleases(self._server, self.request_timeout_seconds)
 
     @property
-    def has_chosen_database(self) -> bool:
-        """False until a client of ``django://`` first tries to connect."""
-        return self._server.has_chosen_database
+    def django_database(self) -> Database | None:
+        """The database of a ``django://`` client, once the client has tried to connect."""
+        return self._server.django_database
 
     def bind_lock(self, name: str) -> PostgreSQLLock:
         return PostgreSQLLock(self._server, checked_name(name), self._pollers, self._unconfirmed)

@@ -108,7 +108,8 @@ def _django_target(
     address.refuse_other_options(
         keywords, "django:// accepts the parameters of libpq, durable=, listen_url= and"
     )
-    read = partial(django.connection_parameters, host.name or "default", keywords)
+    alias = host.name or "default"
+    read = partial(django.connection_parameters, alias, keywords)
 
     def resolve() -> Target:
         parameters = read()
@@ -118,7 +119,8 @@ def _django_target(
             password = Password(lambda: read()["password"])
         options = parameters | address.options
         real = Address("postgresql", (Host("", None),), "", user="", password="", options=options)
-        return replace(_target(real, keywords, settings), password=password)
+        target = _target(real, keywords, settings)
+        return replace(target, password=password, django_database=django.current_database(alias))
 
     return Target(address.shown, {}, resolve=resolve)
 

@@ -10,6 +10,14 @@ from fencedlock._platform.workers import runs_django_tests
 from fencedlock.errors import ConfigurationError
 
 
+class Database(NamedTuple):
+    """Where one alias of ``DATABASES`` led at some moment."""
+
+    alias: str
+    place: str
+    has_test_name: bool
+
+
 class Databases(NamedTuple):
     """What ``django://`` stands for in one process. A test run changes that only in its memory."""
 
@@ -28,7 +36,7 @@ def own_databases() -> Databases | None:
     if settings is None or not settings.configured:
         return None
     places = {alias: _place(database) for alias, database in settings.DATABASES.items()}
-    return Databases(places, _are_tests_running())
+    return Databases(places, are_tests_running())
 
 
 def databases_for_workers() -> Databases | None:
@@ -68,6 +76,12 @@ def require_django() -> None:
         raise ConfigurationError(
             "the URL django:// needs Django: install it, or use a postgresql:// URL"
         ) from error
+
+
+def current_database(alias: str) -> Database:
+    """Return where an alias leads now, or raise ConfigurationError if that is not to PostgreSQL."""
+    database = _connection(alias).settings_dict
+    return Database(alias, _place(database), _has_test_name(database))
 
 
 def connection_parameters(alias: str, keywords: Collection[str]) -> dict[str, str]:
@@ -130,7 +144,7 @@ def _refuse_other_database_in_worker(alias: str, database: dict[str, Any]) -> No
         )
 
 
-def _are_tests_running() -> bool:
+def are_tests_running() -> bool:
     """Return True in a test run of Django, and in the workers that it has started."""
     # Django has no public way to tell that tests run. If this name goes away, nothing is refused.
     test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
@@ -140,12 +154,14 @@ def _are_tests_running() -> bool:
 
 def _refuse_real_database_in_tests(alias: str, database: dict[str, Any]) -> None:
     """Django creates no test database if no test asks for one, as with only ``SimpleTestCase``."""
-    if not _are_tests_running():
-        return
-    # Parallel runs append a number to the name.
-    if not (database["NAME"] or "").startswith(database["TEST"]["NAME"] or "test_"):
+    if are_tests_running() and not _has_test_name(database):
         raise ConfigurationError(
             f"a test uses a lock, but has no test database for {alias!r}, and the lock would be "
             f"taken in the real database {database['NAME']!r}: use TestCase or the django_db mark, "
             "or call fencedlock.configure('memory://') in the test"
         )
+
+
+def _has_test_name(database: dict[str, Any]) -> bool:
+    name: str = database["NAME"] or ""
+    return name.startswith(database["TEST"]["NAME"] or "test_")  # Parallel runs append a number.

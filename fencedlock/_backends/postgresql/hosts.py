@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import Connection
+from fencedlock._backends.postgresql.django import Database
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._backends.progress import Progress
 from fencedlock._core.failures import record_attempt
@@ -66,9 +67,9 @@ class Hosts:
         self.progress: Progress = Progress()
 
     @property
-    def are_known(self) -> bool:
-        """False until the first connection to a target that has to be resolved."""
-        return bool(self._order)
+    def django_database(self) -> Database | None:
+        """The database of a ``django://`` client, once the client has tried to connect."""
+        return self._order[0].django_database if self._order else None
 
     @property
     def are_several(self) -> bool:

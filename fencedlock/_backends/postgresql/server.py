@@ -11,6 +11,7 @@ from fencedlock._backends.contact import Contact
 from fencedlock._backends.floors import Floors
 from fencedlock._backends.postgresql import refusals
 from fencedlock._backends.postgresql.connection import OWN_PATH, Connection
+from fencedlock._backends.postgresql.django import Database
 from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.keys import escaped
 from fencedlock._backends.postgresql.listener import Listening
@@ -92,9 +93,9 @@ class Server:
         """What precedes each request if the database's default isolation level is a higher one."""
 
     @property
-    def has_chosen_database(self) -> bool:
-        """False until a client of ``django://`` first tries to connect."""
-        return self._hosts.are_known
+    def django_database(self) -> Database | None:
+        """The database of a ``django://`` client, once the client has tried to connect."""
+        return self._hosts.django_database
 
     @property
     def responded_at(self) -> float:

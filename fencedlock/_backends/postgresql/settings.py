@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from fencedlock._backends.postgresql.django import Database
 from fencedlock._core.passwords import Password
 
 MIN_CONNECTIONS = 2
@@ -29,6 +30,8 @@ class Target:
     """What replaces the password among the parameters."""
     resolve: Callable[[], Target] | None = None
     """Returns the real target, if that is not known until the first connection."""
+    django_database: Database | None = None
+    """The entry of Django's settings from which this target was resolved."""
 
 
 @dataclass(frozen=True, slots=True)
