@@ -5,33 +5,26 @@ A child inherits the client ids, sockets and holds of its parent, but none of it
 workers by default. All code that creates a claim or sends a request therefore reads
 ``initialized[0]`` first, and calls :func:`reset_if_forked` if it is 0. The connection pools
 do so as well, so that a request never uses a connection of the parent.
+
+Only Python's hooks can reset the interpreter's own record of the parent's threads. A child that
+needs this is never reset, so that each of its calls raises an error. See :func:`is_unsafe_child`.
 """
 
 from __future__ import annotations
 
-import _thread
 import mmap
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
-from types import ModuleType
 from typing import Protocol
 
 from fencedlock._platform.interrupts import Mutex, make_mutex, raise_if_handlers, reinit_after_fork
-from fencedlock._platform.threads import forget_starting_threads
+from fencedlock._platform.threads import forget_threads, has_parent_started_threads
 from fencedlock._platform.waits import acquire_within
-
-ctypes: ModuleType | None = None
-# Python 3.13 and newer need ctypes after a fork from C. It is imported here, because the library
-# never imports modules in the middle of an operation.
-if hasattr(_thread, "_ThreadHandle"):
-    with suppress(ImportError):
-        ctypes = import_module("ctypes")
+from fencedlock.errors import ConfigurationError
 
 CAN_FORK: bool = hasattr(os, "fork")
 """False on Windows."""
@@ -44,6 +37,8 @@ SHUTDOWN_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGTERM,)
 if sys.platform == "win32":
     # No other process can send SIGTERM there. Ctrl-Break takes its place.
     SHUTDOWN_SIGNALS += (signal.SIGBREAK,)
+
+FORK_ADVICE = "with uWSGI, set lazy-apps = true or py-call-uwsgi-fork-hooks = true"
 
 _MADV_WIPEONFORK = 18
 """The ``madvise`` option (Linux 4.14 and newer) that zeroes memory in a child after any fork."""
@@ -101,7 +96,7 @@ imported, but ``contrib/prometheus.py`` calls it later, from any thread. There i
 an append is atomic, and is safe while a child iterates over the list.
 """
 
-_in_child["mutexes"].append(forget_starting_threads)
+_in_child["mutexes"].append(forget_threads)
 _resetting = make_mutex()
 
 RESET_TIMEOUT_SECONDS = 5.0
@@ -131,14 +126,30 @@ def around_fork(before: Callable[[], object], after_in_parent: Callable[[], obje
         os.register_at_fork(before=before, after_in_parent=after_in_parent)
 
 
+def is_unsafe_child() -> bool:
+    """Return True if C code has forked this process, and its state can't be reset.
+
+    We have seen CPython 3.13 to 3.15 hang and crash, and know of no upstream issue.
+    """
+    return not initialized[0] and sys.version_info >= (3, 13) and has_parent_started_threads()
+
+
 def reset_if_forked() -> None:
-    """Run the actions of :func:`in_child` if this process was forked and has not run them yet."""
+    """Run the actions of :func:`in_child` if this process was forked and has not run them yet.
+
+    Raises:
+        ConfigurationError: The state of this child can't be reset.
+    """
     if initialized[0]:
         return
+    if is_unsafe_child():
+        raise ConfigurationError(
+            "this process was forked without Python's fork hooks after fencedlock had started "
+            f"threads in its parent, which is not safe on Python 3.13 and newer: {FORK_ADVICE}"
+        )
     try:
         acquire_within(_resetting, RESET_TIMEOUT_SECONDS)
         if not initialized[0]:  # Python's fork hook was not called, so this was a fork from C.
-            _keep_threads()
             _run_child_actions()
     finally:
         # Interrupts: no call. Try to release, instead of asking whether the mutex is held.
@@ -155,49 +166,6 @@ def _run_child_actions() -> None:
     initialized[0] = 1
 
 
-def _keep_threads() -> None:
-    """Keep the Thread objects of the parent's threads alive forever.
-
-    This works around a crash of CPython 3.13 and newer. We know of no upstream issue.
-    """
-    if ctypes is None:
-        return
-    for thread in _all_thread_objects():
-        # Keeping them in a list is not enough, because the list would be freed at exit.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(thread))
-
-
-def _all_thread_objects() -> list[threading.Thread]:
-    """Return all Thread objects, including those of threads that have ended.
-
-    This is the adapter for CPython's private ``threading._dangling``, and returns an empty list if
-    that set is missing. ``threading.enumerate()`` is no fallback: it omits the threads that have
-    ended, and takes a mutex that a thread of the parent may have held.
-    """
-    return list(getattr(threading, "_dangling", ()))
-
-
-def _forget_sleeping_threads_in_children() -> bool:
-    """Have every fork clear CPython's table of sleeping threads. Return False if that fails.
-
-    This works around a rare hang or crash of CPython 3.13 to 3.15. We know of no upstream issue.
-    :func:`reset_if_forked` would be too late to clear the table, because the child's own threads
-    may be in it by then.
-
-    This is the adapter for CPython's private ``_PyParkingLot_AfterFork``.
-    """
-    if ctypes is None:
-        return False
-    try:
-        clear = ctypes.pythonapi["_PyParkingLot_AfterFork"]
-        libc = ctypes.CDLL(None)
-        if hasattr(libc, "__register_atfork"):  # glibc does not export pthread_atfork
-            return not libc["__register_atfork"](None, None, clear, None)
-        return not libc.pthread_atfork(None, None, clear)
-    except (AttributeError, OSError):
-        return False
-
-
 def _after_fork_in_child() -> None:
     initialized[0] = 0  # It is already 0 if the kernel has wiped the page.
     reinit_after_fork(_resetting)
@@ -206,4 +174,3 @@ def _after_fork_in_child() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork_in_child)
-    _forget_sleeping_threads_in_children()

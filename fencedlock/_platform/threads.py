@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import contextvars
 import logging
+import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -41,6 +42,23 @@ _ending: bool = False
 it. There is no mutex.
 """
 
+_first_thread_pid: int | None = None
+"""The process in which the library started its first thread. There is no mutex."""
+
+
+def _record_thread() -> None:
+    global _first_thread_pid
+    if _first_thread_pid is None:
+        _first_thread_pid = os.getpid()
+
+
+def has_parent_started_threads() -> bool:
+    """Return True in a child of a process that has started threads, until the child is reset.
+
+    Threads that have ended count too, so that the result does not depend on the timing of the fork.
+    """
+    return _first_thread_pid not in (None, os.getpid())
+
 
 def interpreter_ends() -> bool:
     """Return True if the interpreter is shutting down, so that no more threads can be started.
@@ -64,10 +82,11 @@ def wait_for_starting_threads() -> None:
         acquire_within(started, deadline.left())
 
 
-def forget_starting_threads() -> None:
-    """In a forked child, forget the parent's starting threads and whether it was shutting down."""
-    global _ending
+def forget_threads() -> None:
+    """In a forked child, forget the parent's threads and whether it was shutting down."""
+    global _ending, _first_thread_pid
     _ending = False
+    _first_thread_pid = None
     _starting.clear()
 
 
@@ -100,6 +119,7 @@ def is_service_thread() -> bool:
 
 def become_service_thread() -> None:
     """Make :func:`is_service_thread` true in the calling thread."""
+    _record_thread()
     _this_thread.is_service = True
 
 
@@ -146,6 +166,7 @@ class Worker:
         """
         global _ending
         if not self._asked:
+            _record_thread()  # now, because the caller may fork before the thread runs
             started = threading.Lock()
             started.acquire()
             try:

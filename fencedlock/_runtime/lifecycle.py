@@ -17,7 +17,7 @@ from fencedlock._core.leases import CLOSED_REASON, LeaseEvent
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.imports import resolve_lazy_imports
 from fencedlock._platform.interrupts import wait_without_mutexes
-from fencedlock._platform.process import in_child, reset_if_forked
+from fencedlock._platform.process import in_child, is_unsafe_child, reset_if_forked
 from fencedlock._platform.threads import wait_for_starting_threads
 from fencedlock._runtime.callbacks import BindCallback, Callbacks
 from fencedlock._runtime.client_state import ClientState, all_states
@@ -247,6 +247,8 @@ def release_at_exit(states: list[ClientState]) -> None:
     The heartbeat threads work concurrently, so that a silent server does not delay the releases at
     other servers. The clients are reset afterwards, because later exit handlers may still use them.
     """
+    if is_unsafe_child():
+        return  # All holds are those of the parent.
     reset_if_forked()
     deadline = Deadline(CLOSE_SECONDS)
     for state in states:

@@ -28,8 +28,9 @@ from typing import Any
 import fencedlock
 from fencedlock._api import connecting
 from fencedlock._api.handle import handle_of
+from fencedlock._platform.threads import run_in_background
 from fencedlock._runtime import acquiring
-from tests.support.forks import FORKS, fork_in_c, fork_in_python, libc
+from tests.support.forks import FORKS, REFUSES_USED_PARENT, fork_in_c, fork_in_python, libc
 from tests.support.waiting import eventually
 
 PATIENCE_SECONDS = 45
@@ -156,6 +157,17 @@ def unused_generations(url: str, name: str) -> None:
     with lock:
         assert got == "False"
         assert len({client.id, second, third}) == 3
+
+
+def own_thread(url: str, name: str) -> None:
+    """A thread that the child has started does not count as one of its parent."""
+
+    def work(_: Copy) -> None:
+        run_in_background(int, "fencedlock-test").wait(PATIENCE_SECONDS)
+        with fencedlock.connect(url) as client, client.RLock(name):
+            assert client.inspect(name).locked
+
+    Copy(work).end()
 
 
 # --- a client that was used
@@ -372,6 +384,27 @@ def holding(url: str, name: str) -> None:
                 world.client.id,
             ), f"after: {act}"
     world.client.close()
+
+
+def refused(url: str, name: str) -> None:
+    """Each call of the child raises an error, and its exit leaves the parent's lock alone."""
+    world = World(url, name)
+    harmless = ("exit", "drop", "connect again", "in a thread")
+    acts = [do for act, do in FIRST_ACTS.items() if not act.endswith(harmless)]
+    acts.append(lambda _: fencedlock.connect(url).RLock(name).acquire(False))
+
+    def try_all(_: Copy) -> None:
+        for do in acts:
+            try:
+                do(world)
+            except fencedlock.ConfigurationError as error:
+                assert "lazy-apps = true or py-call-uwsgi-fork-hooks = true" in str(error)
+            else:
+                raise AssertionError(f"{do} was not refused")
+
+    with world.held, world.held:
+        Copy(try_all).end()
+        world.held.renew()
 
 
 def holding_and_forced(url: str, name: str) -> None:
@@ -622,6 +655,7 @@ def used_on_etcd(url: str, name: str) -> None:
     with lock as token:
         Copy(try_all).end()
         Copy(lambda _: None).end()
+        Copy(lambda _: Copy(expect_refusal, fork_in_python).end()).end()
         Copy(lambda _: None, fork_in_python).end()
         # Python's fork has closed all channels, but gRPC is still loaded.
         Copy(expect_refusal).end()
@@ -645,7 +679,9 @@ def used_by_another_on_etcd(url: str, name: str) -> None:
 
     def expect_refusal(_: Copy) -> None:
         raises(
-            fencedlock.BackendMisconfiguredError,
+            fencedlock.ConfigurationError
+            if REFUSES_USED_PARENT
+            else fencedlock.BackendMisconfiguredError,
             lambda: fencedlock.connect(url).RLock(name).acquire(False),
         )
 
@@ -666,7 +702,8 @@ def namespaces(url: str, name: str) -> None:
 def _original(url: str, name: str) -> None:
     client = fencedlock.connect(url, ttl=30)
     lock = client.RLock(name)
-    holds = not url.startswith("etcd")  # a child can't use an etcd client that its parent has used
+    # A child can't always use a client that its parent has used.
+    holds = not (url.startswith("etcd") or REFUSES_USED_PARENT)
     if holds:
         lock.acquire()
         # After unshare() no thread can be started.
@@ -712,6 +749,8 @@ SCENARIOS: dict[str, Callable[..., None]] = {
         used,
         generations,
         holding,
+        refused,
+        own_thread,
         holding_and_forced,
         looking,
         mutexes,

@@ -1,6 +1,6 @@
 """Clients after a fork from C, which runs none of Python's fork hooks.
 
-The child detects the fork, and becomes a separate client.
+The child detects the fork, and becomes a separate client, or raises an error if that is not safe.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 
 from fencedlock._platform.process import IS_FREE_THREADED
 from tests.support.fixture_types import Connect, ServerOf
-from tests.support.forks import FORKS
+from tests.support.forks import REFUSES_USED_PARENT
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer
 
@@ -24,6 +24,10 @@ pytestmark = [
         IS_FREE_THREADED, reason="the scenario needs a build of Python with the GIL"
     ),
 ]
+
+resets_used_clients = pytest.mark.skipif(
+    REFUSES_USED_PARENT, reason="Python 3.13 and newer refuse locks in such a child"
+)
 
 
 def finished(program: Program, server: LockServer, name: str) -> None:
@@ -48,6 +52,7 @@ def test_a_grandchild_that_inherits_an_unused_client_gets_a_new_id(
     finished(program("copying", "unused_generations", lock_server.url, name), lock_server, name)
 
 
+@resets_used_clients
 def test_children_that_inherit_a_used_client_exclude_each_other(
     socket_server: LockServer, program: Callable[..., Program], name: str, tmp_path: Path
 ) -> None:
@@ -58,6 +63,7 @@ def test_children_that_inherit_a_used_client_exclude_each_other(
     )
 
 
+@resets_used_clients
 def test_child_and_grandchild_own_only_the_locks_they_acquire(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
@@ -71,36 +77,42 @@ def test_child_and_grandchild_own_only_the_locks_they_acquire(
     ]
 
 
+@resets_used_clients
 def test_a_child_does_not_own_the_parents_lock_on_any_first_call(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "holding", socket_server.url, name), socket_server, name)
 
 
+@resets_used_clients
 def test_a_child_can_force_release_the_parents_lock(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "holding_and_forced", socket_server.url, name), socket_server, name)
 
 
+@resets_used_clients
 def test_a_child_can_continue_the_parents_locks_iterator(
     server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "looking", server.url, name), server, name)
 
 
+@resets_used_clients
 def test_a_child_does_not_block_on_mutexes_held_by_parent_threads(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "mutexes", socket_server.url, name), socket_server, name)
 
 
+@resets_used_clients
 def test_the_child_of_a_waiter_queues_and_subscribes_separately(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "waiting", socket_server.url, name), socket_server, name)
 
 
+@resets_used_clients
 def test_a_child_never_uses_the_parents_connection(
     socket_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
@@ -109,7 +121,7 @@ def test_a_child_never_uses_the_parents_connection(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fork", FORKS)
+@pytest.mark.parametrize("fork", [pytest.param("C", marks=resets_used_clients), "Python"])
 def test_a_child_forked_during_acquire_does_not_take_the_grant(
     fork: str, server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:
@@ -131,6 +143,7 @@ def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
     assert not client.inspect(name).locked
 
 
+@resets_used_clients
 def test_a_used_etcd_client_raises_a_clear_error_in_the_child(
     etcd_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
@@ -150,3 +163,18 @@ def test_a_fork_is_detected_if_the_child_has_the_same_pid(
     assert heard == "done", running.errors
     running.end()
     assert lock_server.leftovers(name) == set()
+
+
+@pytest.mark.skipif(not REFUSES_USED_PARENT, reason="Python 3.12 and older reset such a child")
+def test_every_call_in_the_child_of_a_used_client_names_the_remedies(
+    lock_server: LockServer, program: Callable[..., Program], name: str
+) -> None:
+    running = program("copying", "refused", lock_server.url, name)
+    finished(running, lock_server, name)
+    assert "Traceback" not in running.errors
+
+
+def test_a_child_may_start_a_thread_before_it_notices_the_fork(
+    server: RedisServer, program: Callable[..., Program], name: str
+) -> None:
+    finished(program("copying", "own_thread", server.url, name), server, name)

@@ -1,7 +1,7 @@
-"""Locks in the workers of a real uWSGI with default options.
+"""Locks in the workers of a real uWSGI.
 
-uWSGI forks its workers from C after it has imported the application, and runs none of Python's fork
-hooks.
+By default, uWSGI forks its workers from C after it has imported the application, and runs none of
+Python's fork hooks.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ import json
 import signal
 import subprocess
 import sys
-import threading
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.forks import REFUSES_USED_PARENT
 from tests.support.programs import ROOT, Program
 from tests.support.servers import LockServer, free_port
 from tests.support.waiting import eventually
@@ -55,48 +57,84 @@ def ask(port: int, path: str) -> Any:
     return said
 
 
-@pytest.mark.slow
-def test_uwsgi_workers_exclude_each_other_and_release_at_exit(
-    lock_server: LockServer, command: Callable[..., Program], name: str, tmp_path: Path
-) -> None:
-    counter, meeting = tmp_path / "counter", tmp_path / "meeting"
-    counter.write_text("0")
+def count_in_each_worker(port: int) -> list[Any]:
+    """Return one response from each worker. The workers wait for each other before they count."""
+    with ThreadPoolExecutor(WORKERS) as threads:
+        return list(threads.map(partial(ask, port), [f"count/{TIMES}"] * WORKERS))
+
+
+@pytest.fixture
+def port() -> int:
+    return free_port()
+
+
+@pytest.fixture
+def counter(tmp_path: Path) -> Path:
+    path = tmp_path / "counter"
+    path.write_text("0")
+    return path
+
+
+@pytest.fixture
+def uwsgi(
+    lock_server: LockServer, command: Callable[..., Program], name: str, counter: Path, port: int
+) -> Callable[..., Program]:
+    """A function that starts uWSGI with further options."""
+    meeting = counter.with_name("meeting")
     meeting.mkdir()
-    port = free_port()
-    running = command(
-        find_uwsgi(),
-        *(
-            "--http-socket",
-            f"127.0.0.1:{port}",
-            "--master",
-            "--processes",
-            str(WORKERS),
-            "--die-on-term",
-        ),
-        *(
-            "--wsgi-file",
-            str(Path(__file__).with_name("wsgi_application.py")),
-            "--virtualenv",
-            sys.prefix,
-            "--pythonpath",
-            str(ROOT),
-        ),
-        LOCK_URL=lock_server.url,
-        LOCK_NAME=name,
-        COUNTER=str(counter),
-        MEETING=str(meeting),
-        WORKERS=str(WORKERS),
-    )
-    said: list[Any] = []
-    asking = [
-        threading.Thread(target=lambda: said.append(ask(port, f"count/{TIMES}")))
-        for _ in range(WORKERS)
-    ]
-    for each in asking:
-        each.start()
-    for each in asking:
-        each.join()
-    assert len(said) == WORKERS, running.errors
+
+    def start(*options: str, use_at_import: bool) -> Program:
+        return command(
+            find_uwsgi(),
+            *("--http-socket", f"127.0.0.1:{port}", "--die-on-term"),
+            *("--master", "--processes", str(WORKERS)),
+            *("--wsgi-file", str(Path(__file__).with_name("wsgi_application.py"))),
+            *("--virtualenv", sys.prefix, "--pythonpath", str(ROOT)),
+            *options,
+            LOCK_URL=lock_server.url,
+            LOCK_NAME=name,
+            COUNTER=str(counter),
+            MEETING=str(meeting),
+            WORKERS=str(WORKERS),
+            USE_AT_IMPORT="yes" if use_at_import else "",
+        )
+
+    return start
+
+
+def needs_remedy(server: LockServer) -> bool:
+    """Return True if the default options do not allow the use of a lock before the fork."""
+    return REFUSES_USED_PARENT or server.url.startswith("etcd")
+
+
+@pytest.mark.slow
+def test_an_unsafe_fork_gives_an_error_that_names_both_remedies(
+    lock_server: LockServer, uwsgi: Callable[..., Program], port: int
+) -> None:
+    if not needs_remedy(lock_server):
+        pytest.skip("Python 3.12 and older reset such a child")
+    running = uwsgi(use_at_import=True)
+    for response in count_in_each_worker(port):
+        assert "lazy-apps = true or py-call-uwsgi-fork-hooks = true" in response["error"]
+    running.process.send_signal(signal.SIGTERM)
+    running.process.wait(60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", [None, "--lazy-apps", "--py-call-uwsgi-fork-hooks"])
+def test_uwsgi_workers_exclude_each_other_and_release_at_exit(
+    remedy: str | None,
+    lock_server: LockServer,
+    uwsgi: Callable[..., Program],
+    name: str,
+    counter: Path,
+    port: int,
+) -> None:
+    if remedy is None:
+        running = uwsgi(use_at_import=not needs_remedy(lock_server))
+    else:
+        running = uwsgi(remedy, use_at_import=True)
+    said = count_in_each_worker(port)
     assert {each.get("error") for each in said} == {None}, said
     assert len({each["pid"] for each in said}) == WORKERS
     assert len({each["client"] for each in said}) == WORKERS, (

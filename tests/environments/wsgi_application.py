@@ -1,6 +1,6 @@
 """WSGI app for test_uwsgi.py.
 
-The client is created before uWSGI forks the workers. On Redis, it is also used before the fork.
+The client is created at import time. If ``USE_AT_IMPORT`` is set, it is also used then.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ client = fencedlock.connect(os.environ["LOCK_URL"], ttl=60)
 lock = client.FairLock(os.environ["LOCK_NAME"])
 counter, meeting = Path(os.environ["COUNTER"]), Path(os.environ["MEETING"])
 
-if os.environ["LOCK_URL"].startswith("redis"):
+if os.environ["USE_AT_IMPORT"]:
     with lock:
         pass
     settle()  # avoids a hang of CPython in the workers
@@ -40,10 +40,12 @@ def count(times: int) -> dict[str, Any]:
 
 def application(environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
     """Serve ``/count/TIMES``, and ``/hold``, which acquires the lock and never releases it."""
+    said: dict[str, Any]
     try:
         what, _, times = environ["PATH_INFO"].strip("/").partition("/")
         said = count(int(times)) if what == "count" else {"held": lock.acquire(timeout=30)}
+        said["client"] = client.id
     except BaseException as error:
         said = {"error": repr(error)}
     start_response("200 OK", [("Content-Type", "application/json")])
-    return [json.dumps({"pid": os.getpid(), "client": client.id, **said}).encode()]
+    return [json.dumps({"pid": os.getpid(), **said}).encode()]

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.any_server import for_release
+from tests.support.forks import REFUSES_USED_PARENT
 from tests.support.servers import any_redis_server
 from tests.tools.faults.history import OK, load
 from tests.tools.faults.rules import FAILOVERS
@@ -182,6 +183,8 @@ def test_forked_children_acquire_locks_without_violations(
     nemesis: str, run: Callable[..., Report]
 ) -> None:
     """A child must acquire a lock, because an idle or missing child causes no violation either."""
+    if nemesis == "fork-client-in-c" and REFUSES_USED_PARENT:
+        pytest.skip("Python 3.13 and newer refuse locks in such a child")
     # A fork in C needs a moment when the threads sleep, which a busy machine may not offer.
     for seed in range(2, 8):
         report = run(any_redis_server(), (nemesis,), seed, SECONDS / 2)

@@ -12,7 +12,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from fencedlock._platform import interrupts, liveness, process
+from fencedlock._platform import interrupts, liveness
 from fencedlock._platform.interrupts import Mutex, is_owned, make_mutex, reinit_after_fork
 from fencedlock._runtime import lifecycle, owners
 
@@ -53,21 +53,6 @@ def test_the_import_names_a_method_that_rlock_has_lost(missing: str) -> None:
     del methods[missing]
     with pytest.raises(ImportError, match=f"needs threading.RLock.{missing}, .* upgrade"):
         interrupts._check_private_methods(SimpleNamespace(**methods))
-
-
-@pytest.mark.skipif(
-    sys.version_info < (3, 13) or not process.CAN_FORK,
-    reason="only forks of Python 3.13 and newer need this",
-)
-def test_the_fork_hook_that_forgets_sleeping_threads_is_available() -> None:
-    assert process._forget_sleeping_threads_in_children()
-
-
-def test_the_objects_of_ended_threads_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    thread = run_in_thread(int)
-    assert thread in process._all_thread_objects()
-    monkeypatch.setattr(process, "threading", ModuleType("threading"))
-    assert process._all_thread_objects() == []
 
 
 @pytest.mark.parametrize("has_private_name", [True, False])

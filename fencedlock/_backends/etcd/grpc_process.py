@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import is_patched_by_gevent
 from fencedlock._platform.interrupts import Event, make_mutex
-from fencedlock._platform.process import around_fork, in_child
+from fencedlock._platform.process import FORK_ADVICE, around_fork, in_child, initialized
 from fencedlock._platform.threads import SharedWeakSet
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
@@ -265,8 +265,7 @@ class Core:
         if self.is_broken:
             raise BackendMisconfiguredError(
                 "this process was forked without Python's fork hooks, and its parent had already "
-                "used etcd. Connect to etcd only after the fork (with uWSGI, set lazy-apps = "
-                "true)"
+                f"used etcd: {FORK_ADVICE}"
             )
         self.is_used = True
         self._may_be_running = True
@@ -287,6 +286,8 @@ class Core:
 
     def before_fork(self) -> None:
         """Close all channels, and wait for gRPC Core to shut down."""
+        if self.is_used and not initialized[0]:
+            return  # C code has forked this process, so the channels are those of its parent.
         self._forking_threads.add(threading.get_ident())
         for forkable in self._forkables:
             forkable.before_fork()
@@ -307,6 +308,8 @@ class Core:
 
     def after_fork_in_parent(self) -> None:
         """Allow calls again. Each call opens the channel that it needs."""
+        if threading.get_ident() not in self._forking_threads:
+            return
         self._forking_threads.discard(threading.get_ident())
         for forkable in self._forkables:
             forkable.after_fork_in_parent()

@@ -39,6 +39,7 @@ from fencedlock._backends.etcd import grpc_process
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.process import is_unsafe_child
 from fencedlock._runtime.detaching import detached_by
 from tests.support.forks import fork_in_c
 from tests.tools.faults import crowds, new_names, plants, shared_locks, slow_links
@@ -353,6 +354,10 @@ class Worker:
             self.stopping, self.going = threading.Event(), threading.Event()
             self.going.set()
             self.recorder = Recorder(self.folder, process)
+            if is_unsafe_child():
+                self.expect_refusal(process)
+                status = 0
+                return
             # No hook runs in a child that was forked in C. It learns of the fork in its first call.
             assert self.client.id
             look_for_inheritance(self.recorder, process, self.client)
@@ -370,13 +375,13 @@ class Worker:
             os._exit(status)
 
     def expect_refusal(self, process: str) -> None:
-        """Check that a copy forked in C gets an error at once, because gRPC does not work in it."""
+        """Check that a copy forked in C gets an error at once, if locks are not safe in it."""
         begun = now_seconds()
         try:
             granted = self.client.RLock(self.settings.locks[0]).acquire(
                 timeout=self.settings.lease_seconds
             )
-        except fencedlock.BackendMisconfiguredError:
+        except (fencedlock.BackendMisconfiguredError, fencedlock.ConfigurationError):
             took = now_seconds() - begun
             if took < self.settings.lease_seconds:
                 return
@@ -388,7 +393,7 @@ class Worker:
                 process,
                 NOTE,
                 "unexpected",
-                text=f"a copy that was forked in C has used gRPC's channel: {granted}",
+                text=f"a copy that was forked in C was not refused: {granted}",
             )
 
 
