@@ -81,9 +81,18 @@ def send_to_workers(message: object) -> None:
     Every ``Process`` gets a copy of its parent's private ``_config``, in which ``multiprocessing``
     passes on its own authentication key. Copies of that package are left out unless they have been
     imported.
+
+    Raises:
+        ImportError: There is no ``_config``. Workers could then use other locks than their parent.
     """
     for process in {multiprocessing.current_process(), *_current_processes()}:
-        getattr(process, "_config", {})["fencedlock"] = message
+        config = getattr(process, "_config", None)
+        if config is None:
+            raise ImportError(
+                f"fencedlock needs Process._config, which {type(process).__module__} does not "
+                "have: upgrade fencedlock"
+            )
+        config["fencedlock"] = message
 
 
 def is_starting_by_forkserver() -> bool:

@@ -12,6 +12,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
+import fencedlock
 from fencedlock._platform import interrupts, liveness
 from fencedlock._platform.interrupts import Mutex, is_owned, make_mutex, reinit_after_fork
 from fencedlock._runtime import lifecycle, owners
@@ -80,6 +81,13 @@ def test_a_task_that_is_implemented_in_python_is_found() -> None:
         assert await task is task
 
     asyncio.run(main())
+
+
+def test_a_process_that_cannot_pass_on_settings_is_reported() -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delattr(multiprocessing.current_process(), "_config")
+        with pytest.raises(ImportError, match=r"needs Process\._config, .* upgrade"):
+            fencedlock.configure("memory://")
 
 
 def test_a_child_of_multiprocessing_is_recognized() -> None:
