@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import contextvars
+import gc
 import logging
 import os
 import threading
@@ -322,6 +323,22 @@ class _CallThread:
             del call  # An idle thread must not keep the owner of its last call alive.
 
 
+CALL_ALLOCATIONS = 150
+"""An upper estimate of how far one request raises the garbage collector's count of new objects."""
+
+
+def _collect_if_nearly_due() -> None:
+    """Let a garbage collection that is about to start run in this thread.
+
+    Allocations peak during a request, so most finalizers of a single-threaded program would
+    otherwise run in the helper thread, where they can't reenter or release its locks.
+    ``gc.collect(0)`` would not do, because the older generations would never get their turn.
+    """
+    allocations_left = gc.get_threshold()[0] - gc.get_count()[0]
+    if allocations_left < CALL_ALLOCATIONS:
+        _ballast: list[set[object]] = [set() for _ in range(allocations_left + 2)]
+
+
 class MainThreadProxy:
     """Makes the main thread's calls into a library that does not survive interrupts.
 
@@ -348,6 +365,7 @@ class MainThreadProxy:
         """
         if not is_main_thread() or _ending or is_patched_by_gevent():
             return function()
+        _collect_if_nearly_due()
         thread = self._take_thread()
         if thread is None:
             return function()

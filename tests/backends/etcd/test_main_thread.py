@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextvars
 import gc
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -149,6 +150,34 @@ def test_a_blocked_helper_thread_fails_only_its_own_request(connections: Connect
             with pytest.raises(fencedlock.BackendUnavailableError, match="did not finish"):
                 connections._try_all(lambda *_: mutex.acquire(), 0.1, 1)
         assert connections.call(STATUS, STATUS.request(), 60).version
+
+
+FINALIZERS = """
+import sys, threading, fencedlock
+
+class Cycle:
+    def __init__(self):
+        self.itself = self
+
+    def __del__(self):
+        threads.append(threading.current_thread().name)
+
+threads = []
+lock = fencedlock.connect(sys.argv[1]).Lock(sys.argv[2])
+while len(threads) < 4000:
+    with lock:
+        for _ in range(10):
+            Cycle()
+print(threads.count("fencedlock-grpc"))
+"""
+
+
+@pytest.mark.slow
+def test_the_helper_thread_does_not_take_over_the_finalizers(
+    backend: EtcdServer, name: str
+) -> None:
+    output = subprocess.check_output([sys.executable, "-c", FINALIZERS, backend.url, name])
+    assert int(output) == 0
 
 
 def test_the_helper_thread_sees_the_context_of_its_caller() -> None:
