@@ -41,7 +41,7 @@ from fencedlock._platform.interrupts import Event, Mutex, is_owned, make_mutex, 
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.proxies import is_from
 from fencedlock._platform.threads import MainThreadProxy
-from fencedlock._platform.waits import acquire_within
+from fencedlock._platform.waits import acquire_within, is_main_thread
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
 
 _CHANNEL_OPTIONS: Final = (
@@ -501,6 +501,8 @@ class Connections:
         idle connection.
         """
         reset_if_forked()
+        if not is_main_thread():
+            return self._try_in_turn(attempt, timeout_seconds, attempts)
         caller_left = Event()
         try_in_turn = partial(self._try_in_turn, attempt, timeout_seconds, attempts, caller_left)
         seconds = max(0.0, timeout_seconds) * attempts + STUCK_SECONDS
@@ -514,7 +516,7 @@ class Connections:
         attempt: Callable[[int, float], _Result],
         timeout_seconds: float,
         attempts: int,
-        caller_left: Event,
+        caller_left: Event | None = None,
     ) -> Counted[_Result]:
         """Do the work of :meth:`_try_all`, in a thread that may use gRPC."""
         began_at = now_seconds()
@@ -537,7 +539,8 @@ class Connections:
                     seconds = probe_seconds
                     is_probe = True
                 auth_token = self._authenticated(index, seconds)
-                if caller_left.is_set():  # This attempt could overwrite the caller's next write.
+                if caller_left is not None and caller_left.is_set():
+                    # This attempt could overwrite the caller's next write.
                     raise BackendUnavailableError("the request to etcd was interrupted")
                 sent += 1
                 response = attempt(index, seconds)
