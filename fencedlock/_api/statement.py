@@ -201,7 +201,7 @@ def acquire_and_finish(
     return True
 
 
-def leave(
+def leave(  # noqa: C901 - Interrupts: no call. The cleanup must stay in this function.
     lock: _BlockingLock,
     watches: list[Dropped],
     _kind: object,
@@ -249,6 +249,10 @@ def leave(
         if watches and (is_done or (hold is not None and hold.removed_levels != removed)):
             watches[0].hold = None
             del watches[0]
+            if hold is not None and removed is not None:
+                # Interrupts: reentrant. If this statement runs inside the leave() of another one,
+                # that statement must not mistake this release for its own.
+                hold.removed_levels = removed
     if hold is not None and hold.transaction is not None:
         raise_if_rolled_back(in_doubt([hold], error), error)
 
