@@ -136,7 +136,7 @@ class StaleTokenError(FencedLockError):
     """A fence rejected a fencing token, because it has already accepted a higher token.
 
     The caller has lost the lock to a newer holder. Stop the work, and do not retry with the same
-    token.
+    token. If new tokens are rejected too, see :ref:`every-write-is-stale`.
 
     :class:`~fencedlock.fencing.etcd.EtcdFence` and
     :class:`~fencedlock.fencing.postgresql.PostgreSQLLockFence` are stricter than other fences. They

@@ -218,12 +218,13 @@ class EtcdFence:
             lock = self._backend(token.lock).bind_lock(split_slot(token.lock).name)
             current = lock.inspect(self._timeout).token
         except BackendError:
-            since = "etcd could not be asked who holds it now"
+            reason = "the lock was released or lost"
         else:
-            since = "nobody holds it now" if current is None else f"token {current} holds it now"
+            holder = "nobody" if current is None else f"token {current}"
+            reason = f"{holder} holds the lock now"
         return StaleTokenError(
-            f"token {token.value} of lock {token.lock!r} is stale: the lock was released or lost, "
-            f"and {since}. Nothing was written. Acquire the lock again before you retry",
+            f"token {token.value} of lock {token.lock!r} is stale, because {reason}: acquire the "
+            "lock again",
             presented=int(token),
             stored=current,
             lock=token.lock,

@@ -45,7 +45,7 @@ def test_transaction_writes_only_while_the_lock_is_held(
         assert fence.transaction(token, delete=[f"{name}/b"]) > first
         assert value_of(etcd_server, f"{name}/a") == b"1"
         assert value_of(etcd_server, f"{name}/b") is None
-    with pytest.raises(fencedlock.StaleTokenError, match="nobody holds it now") as caught:
+    with pytest.raises(fencedlock.StaleTokenError, match="nobody holds the lock now") as caught:
         fence.transaction(token, put={f"{name}/a": "3"})
     assert (caught.value.presented, caught.value.stored, caught.value.lock) == (
         int(token),
@@ -66,7 +66,7 @@ def test_a_holder_frozen_past_its_lease_writes_nothing(
     fence = EtcdFence(client)
     with client.FairLock(name) as token:
         with pytest.raises(
-            fencedlock.StaleTokenError, match=f"token {int(token)} holds it now"
+            fencedlock.StaleTokenError, match=f"token {int(token)} holds the lock now"
         ) as caught:
             fence.transaction(old, put={f"{name}/a": "stale"})
         assert caught.value.stored == int(token)
@@ -251,4 +251,4 @@ def test_a_worker_thread_resolves_a_read_token_to_the_local_reader(
 
 def test_a_failed_request_is_not_reported_as_a_free_lock(connect: Connect) -> None:
     fence = EtcdFence(connect("etcd://127.0.0.1:1"), timeout=0.1)
-    assert "could not be asked who holds it" in str(fence.stale(FencingToken("orders", 5)))
+    assert "the lock was released or lost" in str(fence.stale(FencingToken("orders", 5)))

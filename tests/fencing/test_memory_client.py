@@ -49,7 +49,7 @@ def test_an_in_memory_etcd_fence_stores_only_accepted_writes(connect: Connect, n
     with client.Lock(name) as token:
         first = fence.transaction(token, put={key: "1", name: "2"})
         assert fence.transaction(token, delete=[name]) > first
-    with pytest.raises(StaleTokenError, match="nobody holds it now"):
+    with pytest.raises(StaleTokenError, match="nobody holds the lock now"):
         fence.transaction(token, put={key: "3"})
     reader = EtcdFence(connect("memory://"))
     assert (reader.get(key), reader.get(name)) == (b"1", None)

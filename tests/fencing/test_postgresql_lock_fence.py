@@ -119,7 +119,9 @@ def test_a_check_after_the_next_grant_is_refused(shop: Shop, ending: str) -> Non
     shop.assert_refused_with_old_snapshot(lambda: shop.fence.check(db, shop.token))
     db.execute("COMMIT")
     assert shop.count() == 0
-    with pytest.raises(StaleTokenError, match=f"token {int(shop.next.token)} holds it") as caught:
+    with pytest.raises(
+        StaleTokenError, match=f"token {int(shop.next.token)} holds the lock"
+    ) as caught:
         shop.checked()
     assert (caught.value.token, caught.value.stored) == (shop.token, int(shop.next.token))
 
@@ -127,7 +129,7 @@ def test_a_check_after_the_next_grant_is_refused(shop: Shop, ending: str) -> Non
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_hold_that_has_ended_is_refused_without_a_next_holder(shop: Shop, ending: str) -> None:
     shop.end_hold(ending)
-    with pytest.raises(StaleTokenError, match="nobody holds it") as caught:
+    with pytest.raises(StaleTokenError, match="nobody holds the lock") as caught:
         shop.checked()
     assert caught.value.stored is None
 
@@ -219,7 +221,7 @@ def test_fencing_still_works_when_the_lock_row_is_replaced(shop: Shop) -> None:
 def test_a_token_is_stale_after_release_with_keep(shop: Shop) -> None:
     db = shop.checked()
     shop.lock.release(keep=600)
-    with pytest.raises(StaleTokenError, match="nobody holds it"):
+    with pytest.raises(StaleTokenError, match="nobody holds the lock"):
         shop.checked()
     shop.end_hold("expired")
     assert not shop.next.acquire(blocking=False)

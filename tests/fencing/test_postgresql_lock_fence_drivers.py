@@ -317,10 +317,10 @@ def test_a_memory_token_passes_only_while_the_lock_is_held(
             for _ in range(2):
                 async with lock as old:
                     await done(fence.check(db, old))
-            with pytest.raises(StaleTokenError, match="nobody holds it"):
+            with pytest.raises(StaleTokenError, match="nobody holds the lock"):
                 await done(fence.check(db, old))
             async with lock as new:
-                with pytest.raises(StaleTokenError, match=f"token {int(new)} holds it"):
+                with pytest.raises(StaleTokenError, match=f"token {int(new)} holds the lock"):
                     await done(fence.check(db, old))
         async with lock as token, opened(driver, backend.url, in_transaction=False) as db:
             with pytest.raises(ConfigurationError, match="outside of a trans"):

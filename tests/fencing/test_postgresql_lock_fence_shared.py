@@ -135,7 +135,7 @@ def test_a_check_after_the_next_grant_is_refused(shop: SharedShop) -> None:
     shop.lock.release()
     assert shop.next.acquire(blocking=False)
     shop.assert_refused_with_old_snapshot(lambda: shop.fence.check(db, shop.token))
-    with pytest.raises(StaleTokenError, match=f"token {int(shop.next.token)} holds it"):
+    with pytest.raises(StaleTokenError, match=f"token {int(shop.next.token)} holds the lock"):
         shop.checked()
 
 
@@ -176,7 +176,7 @@ def test_a_released_permit_is_stale_while_its_transaction_is_open(shop: SharedSh
     shop.checked()
     shop.lock.release()
     shop.assert_refused_with_old_snapshot(lambda: shop.fence.check(early, shop.token))
-    with pytest.raises(StaleTokenError, match="nobody holds it"):
+    with pytest.raises(StaleTokenError, match="nobody holds the lock"):
         shop.checked()
 
 
@@ -239,7 +239,7 @@ def test_a_checked_transaction_blocks_exactly_the_slots_of_its_permit(shop: Shar
 @permits
 def test_a_token_passes_only_for_its_own_slots(shop: SharedShop) -> None:
     with shop.other.Semaphore(shop.name, 2).permit() as second:
-        with pytest.raises(StaleTokenError, match=f"token {int(second.token)} holds it"):
+        with pytest.raises(StaleTokenError, match=f"token {int(second.token)} holds the lock"):
             shop.check(FencingToken(second.token.lock, int(shop.token)))
         with pytest.raises(StaleTokenError):
             shop.check(FencingToken(shop.name, int(shop.token)))
@@ -617,7 +617,7 @@ def test_each_driver_checks_the_token_of_a_slot(
                         await done(fence.check(db, old))
                     assert not await asyncio.create_task(semaphore.acquire(blocking=False))
             async with semaphore as new:
-                with pytest.raises(StaleTokenError, match=f"token {int(new)} holds it"):
+                with pytest.raises(StaleTokenError, match=f"token {int(new)} holds the lock"):
                     async with opened(driver, backend.url) as db:
                         await done(fence.check(db, old))
 
@@ -651,7 +651,7 @@ def test_a_memory_check_waits_only_for_conflicting_holds(
             assert not waits(semaphore)
         assert waits(semaphore)
         with semaphore as new, semaphore:
-            with pytest.raises(StaleTokenError, match=f"token {int(new)} holds it"):
+            with pytest.raises(StaleTokenError, match=f"token {int(new)} holds the lock"):
                 fence.check(db, old)
         with rw.read as token:
             fence.check(db, token)

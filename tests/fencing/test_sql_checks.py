@@ -57,7 +57,7 @@ def test_equal_and_higher_tokens_pass_and_lower_ones_do_not(store: Store) -> Non
     write(store, token(big), 1)
     write(store, token(big), 2)
     write(store, token(big + 1), 3)
-    with pytest.raises(StaleTokenError, match="is stale") as caught:
+    with pytest.raises(StaleTokenError, match=r"^[^.]* is stale[^.]*$") as caught:
         write(store, token(big), 4)
     assert (caught.value.presented, caught.value.stored, caught.value.lock) == (big, big + 1, LOCK)
     assert caught.value.token == token(big)
