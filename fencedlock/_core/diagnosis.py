@@ -14,7 +14,10 @@ class Diagnosis(ABC):
 
     @abstractmethod
     def describe(self) -> list[str]:
-        """Say what the server is, and which failures its locks survive."""
+        """Say what the server is, and which failures its locks survive.
+
+        The doctor prints these lines as "ok", so they state only facts that have been checked.
+        """
 
     def errors(self) -> list[str]:
         """Return the reasons why locks cannot work on this server."""

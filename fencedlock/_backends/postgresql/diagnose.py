@@ -6,10 +6,6 @@ from fencedlock._backends.postgresql.server import Server
 from fencedlock._core.diagnosis import Diagnosis
 from fencedlock.errors import BackendError, BackendUnavailableError
 
-_MAINTENANCE = (
-    "VACUUM FULL, CLUSTER and LOCK TABLE stop all renewals while they wait for the tables in the "
-    "schema fencedlock, for example behind pg_dump: run them with a lock_timeout of 1 s"
-)
 _OWN_POOL = (
     "give the locks a role of their own, so that the pooler keeps a separate pool for them. "
     "Otherwise long transactions can occupy all sessions, and leases expire"
@@ -36,18 +32,15 @@ class PostgreSQLDiagnosis(Diagnosis):
 
     def describe(self) -> list[str]:
         version = self._setting("server_version").split()[0]
-        if self._server.settings.is_durable:
-            crash = "grants wait for the disk, so locks survive a crash of the server"
-        else:
+        if not self._server.settings.is_durable:
             crash = "with durable=false, a crash of the server can lose the latest grants"
+        elif self._setting("fsync") == "off":  # risks() reports this.
+            crash = "grants wait for their commit"
+        else:
+            crash = "grants wait for the disk, so locks survive a crash of the server"
         problem = self._server.listening.problem()
         waking = f"waiters poll. {problem}" if problem else "waiters are woken by notifications"
-        lines = [f"PostgreSQL {version}: {crash}", waking, _MAINTENANCE]
-        if self._server.is_behind_proxy:
-            lines.append(f"if a pooler serves your application too, {_OWN_POOL}")
-        if not self._pgpool_setting("failover_on_backend_shutdown"):
-            lines.append(f"if your application connects through Pgpool-II, {_NO_FAILOVER}")
-        return lines
+        return [f"PostgreSQL {version}: {crash}", waking]
 
     def risks(self) -> list[str]:
         risks = []

@@ -94,10 +94,7 @@ class ClusterDiagnosis(Diagnosis):
             texts += _describe(master, self._timeout_seconds)
         databases = self._setting(masters[0], "cluster-databases")
         if databases is not None and databases > 1:
-            texts.append(
-                f"the cluster has {databases} databases, and each has separate locks: use the "
-                "same database number in the URL of every client"
-            )
+            texts.append(f"the cluster has {databases} databases, and each has separate locks")
         return list(dict.fromkeys(texts))
 
     def errors(self) -> list[str]:

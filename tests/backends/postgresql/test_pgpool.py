@@ -104,8 +104,8 @@ def test_the_doctor_warns_of_an_unsafe_setting(
     assert [each for each in UNSAFE if each in warnings] == [setting]
 
 
-def test_doctor_only_mentions_the_pgpool_setting_on_a_direct_url(
+def test_doctor_does_not_mention_pgpool_on_a_direct_url(
     primary: PostgreSQLLockServer, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    assert "failover_on_backend_shutdown" in doctor(primary.url, capfd, "ok")
+    assert "Pgpool" not in doctor(primary.url, capfd, "ok")
     assert "Pgpool" not in doctor(primary.url, capfd, "warn")

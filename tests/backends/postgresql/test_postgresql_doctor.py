@@ -29,6 +29,7 @@ def test_doctor_warns_of_settings_that_can_lose_a_grant(
     assert "ok: waiters are woken by notifications" in report
     for risk in ("fsync is off", "autovacuum is off", "replication is asynchronous"):
         assert f"warning: {risk}" in report
+    assert "survive a crash" not in report
     assert "durable=false" in findings(f"{server.url}?durable=false", capfd)
 
 
@@ -43,7 +44,7 @@ def test_the_doctor_says_that_waiters_poll_behind_a_pooler(
     assert "woken by" in findings(database.url(listen_url=database.direct_url()), capfd)
 
 
-def test_doctor_advises_on_pooler_roles_and_vacuum_full(
+def test_doctor_advises_a_separate_role_only_if_the_role_is_shared(
     new_database: NewDatabase, capfd: pytest.CaptureFixture[str]
 ) -> None:
     import psycopg
@@ -56,6 +57,6 @@ def test_doctor_advises_on_pooler_roles_and_vacuum_full(
         separate = findings(database.url(own_role), capfd)
     assert "warning: another program uses the same role" in shared
     assert "another program" not in separate
-    assert "a role of their own" in separate
-    assert "VACUUM FULL" in separate
+    assert "a role of their own" not in separate
+    assert "VACUUM FULL" not in separate
     assert "a role of their own" not in findings(database.direct_url(), capfd)
