@@ -30,7 +30,7 @@ from fencedlock._core.checks import checked_keep, checked_ttl
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.shared_locks import PermitRequest
-from fencedlock._core.wording import blocked_by, counted, who
+from fencedlock._core.wording import blocked_by, counted, holder_has_left, why_busy
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event, raise_if_handlers
 from fencedlock._platform.process import initialized, reset_if_forked
@@ -441,7 +441,7 @@ class Handle:
 
     def timeout_error(self, timeout: float, words: str = "") -> AcquireTimeoutError:
         """Return the error for a lock that was not free in time. Asks the server who holds it."""
-        held = f"lock {self.name!r} is held" if words else "held"
+        subject = f"lock {self.name!r} is " if words else ""
         if not words and timeout:
             words = f"timed out after {timeout:g} s waiting for lock {self.name!r}"
         words = words or f"lock {self.name!r} is busy"
@@ -456,8 +456,9 @@ class Handle:
         blocked = blocked_by(info)
         if info.held_since is None:
             return AcquireTimeoutError(f"{words}: {blocked}" if blocked else words, lock=self.name)
-        since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))
-        words += f": {held} by {who(info.holder or 'an unknown process')} since {since}"
+        words += f": {subject}{why_busy(info)}"
+        if not holder_has_left(info):
+            words += time.strftime(" since %Y-%m-%d %H:%M:%S UTC", time.gmtime(info.held_since))
         if blocked:
             words += f"; {blocked}"
         if info.waiters:

@@ -9,12 +9,20 @@ import os
 import re
 import signal
 import sys
+import textwrap
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any, NamedTuple, NoReturn
 
 from fencedlock import FencedLockError, __version__
 from fencedlock._platform.process import CAN_FORK, SHUTDOWN_SIGNALS
+
+CRONTAB = """a crontab line that runs a job at 03:00 on only one of several hosts:
+  0 3 * * * /srv/venv/bin/fencedlock --url redis://host:6379/0 run backup \
+--no-wait -E 0 --at-least 5m -- /srv/backup.sh"""
+
+_SECONDS_BY_UNIT = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_AMOUNT_AND_UNIT = r"(\d+(?:\.\d+)?)(ms|[smhd])"
 
 EXAMPLES = """examples (first set FENCEDLOCK_URL=redis://host:6379/0, or pass --url):
   fencedlock run backup --no-wait -- ./backup.sh
@@ -133,41 +141,39 @@ def _parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="fencedlock",
         description="Reentrant, fair, fenced distributed locks.",
-        epilog=EXAMPLES,
+        epilog=f"{EXAMPLES}\n\n{CRONTAB}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"fencedlock {__version__}")
+    url_help = "URL of the lock server (default: the environment variable FENCEDLOCK_URL)"
+    parser.add_argument("--url", dest="leading_url", metavar="URL", help=url_help)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     parsers = {}
     for name, command in COMMANDS.items():
         parsers[name] = commands.add_parser(
             name,
             help=command.summary,
-            description=f"{command.summary.capitalize()}. {command.details}",
-            epilog=f"Exit status: {command.exit_status}",
+            description=textwrap.fill(f"{command.summary.capitalize()}. {command.details}", 78),
+            epilog=textwrap.fill(f"Exit status: {command.exit_status}", 78),
+            formatter_class=argparse.RawDescriptionHelpFormatter,  # A crontab line must not wrap.
         )
 
     def add(to: str, flags: str, text: str, **how: Any) -> None:
         for name in to.split():
             parsers[name].add_argument(*flags.split(), help=text, **how)
 
-    time: dict[str, Any] = {"type": seconds, "metavar": "S"}
+    time: dict[str, Any] = {"type": seconds, "metavar": "TIME"}
     add(
         "demo",
         "--url",
-        "URL of the lock server (default: %(default)s, which starts a local server)",
-        default="embedded://",
+        "URL of the lock server (default: embedded://, which starts a local server)",
     )
     add("demo", "--unsafe", "skip token checks, to show how updates get lost", action="store_true")
-    add(
-        "run ls show top break wait doctor",
-        "--url",
-        "URL of the lock server (default: the environment variable FENCEDLOCK_URL)",
-    )
+    add("run ls show top break wait doctor", "--url", url_help)
     add("ls show top break wait doctor", "--json", "print the result as JSON", action="store_true")
     add("ls top", "prefix", "list only the names that start with this text", nargs="?", default="")
     add("show break wait", "name", "name of the lock")
-    add("top", "--interval", "refresh the list every S seconds (default: 1)", default=1, **time)
+    add("top", "--interval", "time between two refreshes (default: 1s)", default=1, **time)
     add("top", "--count", "exit after printing the list N times", type=int, metavar="N")
     add("break", "--token", "release only the holder that has this token number", type=int)
     add("break", "-y --yes", "do not ask for confirmation", action="store_true")
@@ -181,7 +187,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "run wait",
         "-w --timeout",
-        "wait at most S seconds for the lock (default: no limit)",
+        "longest wait for the lock, in seconds or with a unit, as in 5m (default: no limit)",
         default=-1,
         **time,
     )
@@ -205,21 +211,22 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "run",
         "--at-least",
-        "hold the lock for at least S seconds, even if the command exits sooner",
+        "keep the lock busy for at least this long, even if the command exits sooner; without "
+        "--no-wait, the other hosts wait, and then run the command too",
         default=0,
         **time,
     )
     add(
         "run",
         "--ttl",
-        "length of the lease in seconds (default: 30); the lease is renewed while the command runs",
+        "length of the lease (default: 30s); the lease is renewed while the command runs",
         **time,
     )
     add(
         "run",
         "--grace",
-        "if the lock is lost, give the command S seconds between SIGTERM and SIGKILL (default: "
-        "5, or a third of --ttl if that is less); a --ttl below 3*S is raised to 3*S",
+        "if the lock is lost, give the command this long between SIGTERM and SIGKILL (default: "
+        "5s, or a third of --ttl if that is less); a --ttl below 3*TIME is raised to 3*TIME",
         **time,
     )
     add(
@@ -244,14 +251,24 @@ def _parser() -> argparse.ArgumentParser:
         help="join a leader election under the name TEXT, and run the command once elected",
     )
     parsers["run"].usage = "%(prog)s [options] NAME [NAME ...] -- COMMAND [ARGUMENT ...]"
+    parsers["run"].epilog = f"{parsers['run'].epilog}\n\n{CRONTAB}"
     return parser
 
 
 def seconds(text: str) -> float:
-    """Parse the value of an option that is a duration, or raise ValueError."""
-    if not 0 <= float(text) < 1e9:
-        raise ValueError(text)
-    return float(text)
+    """Parse a duration, which is a number of seconds or has units, as in ``5m`` and ``1h30m``."""
+    problem = f"{text!r} is not a duration: pass seconds, or a time such as 30s, 5m, 1h30m or 1d"
+    if re.fullmatch(f"(?:{_AMOUNT_AND_UNIT})+", text):
+        parts = re.findall(_AMOUNT_AND_UNIT, text)
+        total = sum(float(amount) * _SECONDS_BY_UNIT[unit] for amount, unit in parts)
+    else:
+        try:
+            total = float(text)
+        except ValueError:
+            raise argparse.ArgumentTypeError(problem) from None
+    if not 0 <= total < 1e9:
+        raise argparse.ArgumentTypeError(problem)
+    return total
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -263,11 +280,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     parser = _parser()
     words = list(sys.argv[1:] if arguments is None else arguments)
-    end = words.index("--") if "--" in words and words[0] == "run" else len(words)
-    if words[:1] == ["run"] and not words[end + 1 :] and not {"-h", "--help"} & set(words):
+    is_run = next((word for word in words if word in COMMANDS), None) == "run"
+    end = words.index("--") if is_run and "--" in words else len(words)
+    if is_run and not words[end + 1 :] and not {"-h", "--help"} & set(words):
         parser.error("put -- before the command: fencedlock run NAME -- COMMAND")
     options = _parse(parser, words[:end])
     options.program = words[end + 1 :]
+    if options.url and options.leading_url and options.url != options.leading_url:
+        parser.error("--url has different values before and after the command: pass it once")
+    options.url = options.url or options.leading_url
+    if options.command == "demo":
+        options.url = options.url or "embedded://"
     if options.command == "run":
         if options.permits is not None and options.permits < 1:
             parser.error("--permits must be 1 or more")

@@ -17,9 +17,10 @@ from typing import Any
 from fencedlock._api.candidacy import LABEL
 from fencedlock._api.client import Client, state_of
 from fencedlock._api.connecting import connect
-from fencedlock._core.claims import KEPT
+from fencedlock._core.claims import KEPT, LOST
 from fencedlock._core.info import Holder, LockInfo, tokens_in_use
 from fencedlock._core.shared_locks import READ
+from fencedlock._core.wording import holder_has_left, why_busy
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.terminal import ReadKeys, enable_escapes, keyboard
 from fencedlock._runtime.takeover import take_over
@@ -197,6 +198,8 @@ def _table(found: Sequence[LockInfo]) -> list[str]:
     for info in found:
         name = printable(info.name)
         holder = printable(info.holder or ", ".join(map(str, info.blockers)) or "-")
+        if holder_has_left(info):
+            holder = f"was {holder}"
         room = columns - width - 29
         if len(name) > width:
             lines.append(name)
@@ -211,6 +214,10 @@ def _table(found: Sequence[LockInfo]) -> list[str]:
 def _details(info: LockInfo) -> str:
     lines = [f"{info.name} ({info.kind}): {_state(info)}"]
     for each in info.holders:
+        if each.owner == info.owner and holder_has_left(info):
+            lines.append(f"  {why_busy(info)}")
+            lines.append(f"  token {each.token}, expires in {each.remaining:.0f}s")
+            continue
         more = ""
         if each.slots:
             more = f", slots {list(each.slots)}"
@@ -237,7 +244,7 @@ def _state(info: LockInfo) -> str:  # noqa: PLR0911 - one return for each state
         return f"{len(info.holders)} reading"
     if info.detached:
         return "detached"
-    if info.owner == KEPT:
+    if info.owner in (KEPT, LOST):
         return KEPT
     if f" {LABEL}" in (info.holder or ""):
         return "leading"

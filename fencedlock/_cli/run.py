@@ -34,7 +34,7 @@ from fencedlock._cli.watchdog import PASSED_SIGNALS, POLL_SECONDS, News, Order, 
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep
 from fencedlock._core.leases import NOT_OURS_REASON
-from fencedlock._core.wording import blocked_by, who
+from fencedlock._core.wording import blocked_by, why_busy
 from fencedlock._platform import liveness
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.threads import call_interruptibly
@@ -149,6 +149,11 @@ def _hold(client: Client, options: argparse.Namespace, to_watchdog: socket.socke
             )
         handle_of(locks[0]).require(Feature.KEEP, "--at-least")
         checked_keep(options.at_least, "--at-least")
+        if options.timeout == -1 and options.candidate is None:
+            say(
+                "warning: with --at-least alone, every host runs the command in turn. Add "
+                "--no-wait to run it only once, or --timeout if you want the hosts to wait"
+            )
     together = MultiLock(locks).within(options.timeout)
     acquire = partial(_acquire, together, locks, options.timeout, ttl)
     with _announced_wait(client, options):
@@ -226,7 +231,7 @@ def _announce(client: Client, names: list[str]) -> None:
     try:
         for info in map(client.inspect, names):
             if info.locked and not (info.owner or "").startswith(client.id):
-                say(f"waiting for lock {info.name!r}, held by {printable(who(info.holder or ''))}")
+                say(f"waiting for lock {info.name!r}, {printable(why_busy(info))}")
             elif info.blockers:
                 say(f"waiting for lock {info.name!r}, {printable(blocked_by(info))}")
     except FencedLockError as error:

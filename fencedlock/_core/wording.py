@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 
+from fencedlock._core.claims import KEPT, LOST
 from fencedlock._core.info import LockInfo
 
 _HOLDER = re.compile(r"([^/ ]+)/([0-9]+)(?:/([0-9]+)(?:/([^ ]*))?)?(?: (.+))?")
@@ -27,6 +28,23 @@ def who(holder: str) -> str:
     details = [thread not in (None, pid) and f"thread {thread}", task and f"task {task}", label]
     shown = ", ".join(each for each in details if each)
     return f"pid {pid} on {host} ({shown})" if shown else f"pid {pid} on {host}"
+
+
+def holder_has_left(info: LockInfo) -> bool:
+    """Return True if a lock is busy although the process that it names no longer holds it."""
+    return info.detached or info.owner in (KEPT, LOST)
+
+
+def why_busy(info: LockInfo) -> str:
+    """Say who holds a busy lock, or why it stays busy without a holder."""
+    holder = who(info.holder or "an unknown process")
+    if not holder_has_left(info):
+        return f"held by {holder}"
+    if info.detached:
+        return f"detached by {holder}, and not attached yet"
+    cause = "released it" if info.owner == KEPT else "lost it (lock_delay)"
+    time_left = f" for another {info.remaining:.0f} s" if info.remaining >= 1 else ""
+    return f"kept busy{time_left} after {holder} {cause}"
 
 
 def blocked_by(info: LockInfo) -> str:

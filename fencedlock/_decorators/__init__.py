@@ -151,8 +151,9 @@ def exclusive(
         timeout: The maximum time to wait, in seconds or as a ``timedelta``. By default,
             ``busy="wait"`` waits forever and the other modes try once.
         at_least: Keep the lock unavailable for at least this long (seconds or a ``timedelta``) from
-            the start of the function, even if the function returns or raises sooner. Use it so that
-            a scheduled job runs only once on hosts whose clocks differ slightly. It has no effect
+            the start of the function, even if the function returns or raises sooner. Use it with
+            ``busy="skip"``, so that a scheduled job runs only once on hosts whose clocks differ
+            slightly. If the calls wait or retry, every host runs the job in turn. It has no effect
             if the caller already holds the lock. A retry of a failed job must come later than this,
             or it finds the lock busy. Defaults to 0.
         client: The client of the lock server. Defaults to the default client at the time of each

@@ -76,7 +76,7 @@ class HandleSettings:
         return True
 
     def error_of_release(self, hold: Hold) -> LockLostError | None:
-        """Return the error for the release of a lost hold, or log it if the user wants no error."""
+        """Return the error for the release of a lost hold, unless the user wants only the log."""
         return error_of_release(hold, raises=self.raise_on_release_error)
 
     def supersede(self, previous: Hold | None, acquirer: Owner) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.claims import Hold
-from fencedlock._core.leases import CLOSED_REASON, LeaseEvent
+from fencedlock._core.leases import CLOSED_REASON, FORKED_REASON, LeaseEvent
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.imports import resolve_lazy_imports
 from fencedlock._platform.interrupts import wait_without_mutexes
@@ -209,9 +209,7 @@ def _log_release(state: ClientState, hold: Hold) -> None:
 def become_child(state: ClientState) -> None:
     """Turn the copy of a client in a forked child into a separate client that holds nothing."""
     for hold in state.scheduler.holds():
-        hold.happened(
-            LeaseEvent.FORKED, "this process is a forked child, and the lock stays with its parent"
-        )
+        hold.happened(LeaseEvent.FORKED, FORKED_REASON)
     if state.statistics is not None:
         state.statistics.reset()
     state.backend.forget_connections()

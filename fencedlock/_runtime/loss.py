@@ -13,6 +13,7 @@ from functools import partial
 from fencedlock._core.claims import LOST, Hold
 from fencedlock._core.leases import (
     EXPIRED_REASON,
+    FORKED_REASON,
     HELD_TOO_LONG_REASON,
     NOT_OURS_REASON,
     STEP_DOWN_REASON,
@@ -61,14 +62,15 @@ def lost_error(hold: Hold) -> LockLostError:
 
 
 def error_of_release(hold: Hold, *, raises: bool) -> LockLostError | None:
-    """Return the error for the release of a lost hold. Unless ``raises`` is true, only log it."""
+    """Return the error for the release of a lost hold, or None unless ``raises`` is true."""
     if not raises:
-        logger.warning("%s", str(lost_error(hold)))
+        if hold.reason == FORKED_REASON:  # report_lost() has logged every other loss.
+            logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
         return None
     return _lost_error(
         hold,
         f"{_REVIEW_WRITES}. If a fence checks all your writes, pass raise_on_release_error=False "
-        "to the lock to log this error instead",
+        "to the lock to only log the loss",
     )
 
 
@@ -127,7 +129,6 @@ def raise_if_rolled_back(holds: list[Hold], error: BaseException | None) -> None
 
 def report_deadline_passed(state: ClientState, hold: Hold, now: float) -> None:
     """Report that a lease has expired by the local clock."""
-    state.scheduler.log_standstill()
     reason = HELD_TOO_LONG_REASON if now > hold.renew_until else EXPIRED_REASON
     report_lost(state, hold, LeaseEvent.DEADLINE_PASSED, reason)
 
@@ -160,12 +161,16 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
     """Report that a lease has ended without a release. Does nothing if that is already known."""
     if not _mark_lost(state, hold, event, reason):
         return
+    details = [reason]
+    if standstill := state.scheduler.standstill_at(hold.deadline):
+        details.append(str(standstill))
     state.scheduler.discard(hold)
     if state.statistics is not None:
         state.statistics.lost(hold)
-    logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
     if reason == NOT_OURS_REASON and hold.unconfirmed is not None:
-        _report_batch(state, hold)
+        tokens = ", ".join(map(str, _mark_batch_lost(state, hold)))
+        details.append(f"it may have had a second holder while these tokens were in use: {tokens}")
+    logger.warning("lock %r was lost: %s", hold.bound.name, "; ".join(details))
     if event is LeaseEvent.OWNER_DIED:
         hold.drop_with_owner()
     if event in (LeaseEvent.OWNER_DIED, LeaseEvent.DEADLINE_PASSED):
@@ -184,8 +189,8 @@ def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
     return True
 
 
-def _report_batch(state: ClientState, last: Hold) -> None:
-    """Report the earlier holds of a lost batch, which were released without asking the server."""
+def _mark_batch_lost(state: ClientState, last: Hold) -> list[int]:
+    """Mark the holds that were released without asking the server. Return the batch's tokens."""
     tokens = [last.token]
     hold = last.unconfirmed
     while hold is not None:
@@ -193,8 +198,7 @@ def _report_batch(state: ClientState, last: Hold) -> None:
         _mark_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
         tokens.insert(0, hold.token)
         hold = hold.unconfirmed
-    text = "lock %r may have had a second holder while these tokens were in use: %s"
-    logger.warning(text, last.bound.name, ", ".join(map(str, tokens)))
+    return tokens
 
 
 def _end_on_server(state: ClientState, hold: Hold) -> None:

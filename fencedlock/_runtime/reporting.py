@@ -11,7 +11,7 @@ from fencedlock._core.failures import is_final
 from fencedlock._core.info import LockInfo
 from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.retries import SLOW_SECONDS
-from fencedlock._core.wording import blocked_by, counted, who
+from fencedlock._core.wording import blocked_by, counted, holder_has_left, who, why_busy
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -70,7 +70,9 @@ def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
     if isinstance(info, FencedLockError):
         held = f"the holder is unknown ({info})"
     else:
-        held = f"held by {who(info.holder)} with token {info.token}" if info.holder else "no holder"
+        held = why_busy(info) if info.holder else "no holder"
+        if info.holder and not holder_has_left(info):
+            held += f" with token {info.token}"
         if info.blockers:
             held += f"; {blocked_by(info)}"
         held += f"; {counted(len(info.waiters), 'waiter')}"

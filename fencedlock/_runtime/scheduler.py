@@ -65,6 +65,19 @@ Mail: TypeAlias = Unwanted | CloseClient
 """A message for the heartbeat thread."""
 
 
+class Standstill(NamedTuple):
+    """A time in which the process did not run."""
+
+    seconds: float
+    ended_at: float
+
+    def __str__(self) -> str:
+        return (
+            f"this process was paused for at least {self.seconds:.0f} s. Likely causes: SIGSTOP, a "
+            "suspended or overloaded host, or C code that held the GIL"
+        )
+
+
 class Scheduler:
     """The renewals, keepalives, cleanups and mail that wait for the heartbeat thread.
 
@@ -82,7 +95,8 @@ class Scheduler:
     - ``_unsynced``, ``_mailbox``: any thread adds and the heartbeat removes, in single operations
       without a mutex.
     - ``cleanups`` is never replaced. :class:`Cleanups` says who changes its contents.
-    - ``_sleeps_until``: the heartbeat sets it, and any thread clears it. No mutex.
+    - ``_sleeps_until``: the heartbeat sets it, and any thread clears it. That thread also sets
+      ``_standstill``. No mutex.
     - ``stop_by``: set by the thread that closes the client, which may be the heartbeat.
       ``_is_exiting``: set by the thread that runs the exit handlers or the reset after a fork.
       ``_before_start``, ``dropped``: replaced by whichever thread starts the heartbeat. None of
@@ -130,6 +144,7 @@ class Scheduler:
         The thread may be in the middle of a round, and past the work for which it is requested.
         """
         self._sleeps_until = math.inf
+        self._standstill: Standstill | None = None
         self._connection_check_at: float | None = None
         """None while no lease is held."""
         self._liveness_check_at = math.inf
@@ -347,7 +362,9 @@ class Scheduler:
                     receive(mail)
                 break
             self._wakeup.sleep(min(seconds, MAILBOX_SECONDS))
-        self.log_standstill()
+        if self._notice_standstill():
+            self._log_harmless_standstill()
+        self._sleeps_until = math.inf
         with self._mutex:
             if self._requested_at <= now_seconds():
                 self._requested_at = math.inf
@@ -356,18 +373,26 @@ class Scheduler:
             if mail is not None:
                 receive(mail)
 
-    def log_standstill(self) -> None:
-        """Log once if the thread should have woken long ago. Any thread may call this."""
-        planned_at = self._sleeps_until
-        self._sleeps_until = math.inf
-        seconds = now_seconds() - planned_at
-        if seconds > STANDSTILL_SECONDS:
-            logger.warning(
-                "this process was paused for at least %.0f s and could not renew its leases. "
-                "Likely causes: SIGSTOP, a suspended or overloaded host, or C code that held the "
-                "GIL",
-                seconds,
-            )
+    def standstill_at(self, deadline: float) -> Standstill | None:
+        """Return the latest pause of the process, unless it was over before a lease's deadline."""
+        self._notice_standstill()  # The caller may have woken before the heartbeat.
+        standstill = self._standstill
+        return standstill if standstill and deadline <= standstill.ended_at else None
+
+    def _notice_standstill(self) -> bool:
+        """Record a pause and return True, if the heartbeat should have woken long ago."""
+        now = now_seconds()
+        seconds = now - self._sleeps_until
+        was_paused = seconds > STANDSTILL_SECONDS
+        if was_paused:
+            self._standstill = Standstill(seconds, now)
+            self._sleeps_until = math.inf
+        return was_paused
+
+    def _log_harmless_standstill(self) -> None:
+        """Log the latest pause, unless the report of a lost lock is going to describe it."""
+        if not any(hold.is_active() and self.standstill_at(hold.deadline) for hold in self.holds()):
+            logger.warning("no lease could be renewed, because %s", str(self._standstill))
 
     def take_due(self, now: float) -> list[Hold | Claim]:
         """Return the holds to renew and the claims to keep alive now."""

@@ -194,7 +194,10 @@ def fencedlock_namespace() -> str:
 def fencedlock_client(
     fencedlock_url: str, fencedlock_namespace: str, pytestconfig: pytest.Config
 ) -> Iterator[Client]:
-    """A connected client, which is also the default client of this process and its children."""
+    """A connected client, which is also the default client of this process and its children.
+
+    Each worker has its own locks. To make workers take turns, use the ``fencedlock`` marker.
+    """
     from fencedlock._api.connecting import _become_default, configure, connect
     from fencedlock.testing._option import naming_the_option
 

@@ -171,7 +171,8 @@ def test_a_retry_that_at_least_skips_is_logged(
         job()
     assert job() is None
     (message,) = [message for message in caplog.messages if "skipped" in message]
-    assert f"{name!r} is busy: held by {who(str(client.inspect(name).holder))}" in message
+    assert f"{name!r} is busy: kept busy" in message
+    assert f"after {who(str(client.inspect(name).holder))} released it" in message
     assert str(os.getpid()) in message
 
 
@@ -304,18 +305,61 @@ def test_a_timeout_names_the_holder(
             )
 
 
-@pytest.mark.skipif(IS_FREE_THREADED, reason="the test pauses the process by keeping the GIL")
-def test_a_process_pause_that_loses_a_lock_is_logged(
-    client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
+@pytest.fixture
+def own_log(caplog: pytest.LogCaptureFixture) -> Callable[[], list[str]]:
+    """Returns the log without that of older threads, such as the heartbeat of the pytest plugin."""
+    older = {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}
+    return lambda: [record.getMessage() for record in caplog.records if record.thread not in older]
+
+
+def pause_process(client: fencedlock.Client) -> None:
+    """Keep the GIL for three seconds, from a time shortly before the heartbeat should wake."""
+    if IS_FREE_THREADED:
+        pytest.skip("the test pauses the process by keeping the GIL")
+    eventually(lambda: 0.1 < client._state.scheduler._sleeps_until - now_seconds() < 1)
+    if sys.platform == "win32":  # Calls through PyDLL keep the GIL.
+        ctypes.PyDLL("kernel32").Sleep(3000)
+    else:
+        ctypes.PyDLL(None).sleep(3)
+
+
+@pytest.mark.parametrize("noticed_by", ["release", "heartbeat"])
+def test_a_pause_that_loses_a_lock_is_logged_in_one_line(
+    noticed_by: str, client: fencedlock.Client, name: str, own_log: Callable[[], list[str]]
 ) -> None:
-    lock, heartbeat = client.RLock(name, ttl=2), client._state.scheduler
-    with pytest.raises(fencedlock.LockLostError), lock:
-        eventually(lambda: 0.1 < heartbeat._sleeps_until - now_seconds() < 1)
-        if sys.platform == "win32":  # Calls through PyDLL keep the GIL.
-            ctypes.PyDLL("kernel32").Sleep(3000)
-        else:
-            ctypes.PyDLL(None).sleep(3)
-    eventually(lambda: "this process was paused for" in caplog.text)
+    lock = client.RLock(name, ttl=2, raise_on_release_error=False)
+    with lock:
+        pause_process(client)
+        if noticed_by == "heartbeat":
+            assert lock.lost.wait(60)
+    client.close()
+    (line,) = [each for each in own_log() if "was lost" in each or "was paused" in each]
+    assert line.startswith(f"lock {name!r} was lost: its lease expired")
+    assert "this process was paused for" in line
+
+
+@pytest.mark.slow
+def test_a_pause_that_loses_no_lock_is_logged(
+    client: fencedlock.Client, name: str, own_log: Callable[[], list[str]]
+) -> None:
+    with client.RLock(name, ttl=12):
+        pause_process(client)
+        eventually(lambda: "this process was paused for" in str(own_log()))
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork()")
+def test_a_forked_child_that_wants_no_release_error_logs_the_loss(
+    connect: Connect, server_of: ServerOf, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock = connect(server_of("redis").url).Lock(name, raise_on_release_error=False)
+    child = None
+    try:
+        with lock:
+            child = os.fork()
+    finally:
+        if child == 0:
+            os._exit(caplog.text.count("is a forked child"))
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
 
 
 @pytest.mark.parametrize(

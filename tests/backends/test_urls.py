@@ -33,7 +33,7 @@ from fencedlock._backends.redis.scripts import scripts_of
 from fencedlock._backends.registry import _SCHEMES
 from fencedlock._backends.urls import Host, parsed, without_password
 from fencedlock._cli import main
-from tests.support.fixture_types import Connect, NewRedis
+from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.servers import RedisServer, free_port
 
 SECRET = "S3cret"
@@ -211,7 +211,9 @@ def test_a_misplaced_password_is_refused_and_not_shown(url: str) -> None:
     assert "secret" not in everything_told(caught.value)
 
 
-@pytest.mark.parametrize("words", [["doctor", "{}"], ["--url", "{}", "ls"], ["ls", "--uri={}"]])
+@pytest.mark.parametrize(
+    "words", [["doctor", "{}"], ["{}", "ls"], ["wait", "x", "-w", "{}"], ["ls", "--uri={}"]]
+)
 def test_a_misplaced_url_on_the_command_line_is_not_shown(
     words: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -571,7 +573,6 @@ class TestCertificates:
         Path("/run/S3cret"),
         {"url": "redis://:S3cret@h"},
         redis.Redis,
-        redis.asyncio.Redis(password=SECRET),
         redis.sentinel.Sentinel([("S3cret", 1)]),
         redis.ConnectionPool(password=SECRET),
         [redis.Redis(), "redis://:S3cret@h", redis.Redis()],
@@ -629,3 +630,30 @@ def test_the_password_is_hidden_in_client_repr_and_url_errors(connect: Connect) 
     with pytest.raises(fencedlock.ConfigurationError) as caught:
         connect("redis://:sesame@h:99999")
     assert "sesame" not in str(caught.value)
+
+
+def test_an_asyncio_client_is_refused_with_what_to_pass_instead() -> None:
+    for target in (redis.asyncio.Redis(password=SECRET), redis.asyncio.RedisCluster("h")):
+        with pytest.raises(
+            fencedlock.ConfigurationError, match="asyncio client: pass the URL"
+        ) as caught:
+            fencedlock.connect(target)
+        assert SECRET not in everything_told(caught.value)
+
+
+@pytest.mark.parametrize(
+    "function", ["sqlalchemy.create_engine", "sqlalchemy.ext.asyncio.create_async_engine"]
+)
+def test_an_engine_is_refused_and_its_url_is_accepted(function: str) -> None:
+    module, _, name = function.rpartition(".")
+    engine = getattr(pytest.importorskip(module), name)(f"postgresql+psycopg://u:{SECRET}@h/shop")
+    with pytest.raises(fencedlock.ConfigurationError, match=r"pass engine\.url") as caught:
+        fencedlock.connect(engine)
+    assert SECRET not in everything_told(caught.value)
+    fencedlock.connect(engine.url).close()
+
+
+def test_a_database_connection_is_refused_with_what_to_pass_instead(server_of: ServerOf) -> None:
+    with pytest.importorskip("psycopg").connect(server_of("postgresql").url) as connection:
+        with pytest.raises(fencedlock.ConfigurationError, match="pass a postgresql:// URL"):
+            fencedlock.connect(connection)

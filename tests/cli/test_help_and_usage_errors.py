@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fencedlock._cli import COMMANDS, EXAMPLES
+from fencedlock._cli import COMMANDS, EXAMPLES, main, seconds
 from tests.support.servers import RedisServer
 
 
@@ -47,3 +47,35 @@ def test_usage_errors_and_a_closed_stdout_print_no_traceback(
 
 def test_the_help_has_an_example_of_each_command() -> None:
     assert [line.split()[1] for line in EXAMPLES.splitlines()[1:]] == list(COMMANDS)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("90", 90), (".5", 0.5), ("250ms", 0.25), ("5m", 300), ("1.5h", 5400), ("1d1m1s", 86461)],
+)
+def test_a_duration_may_have_units(text: str, expected: float) -> None:
+    assert seconds(text) == expected
+
+
+@pytest.mark.parametrize("text", ["", "m", "5M", "5min", "1h30", "-5m", "nan", "inf", "99999d"])
+def test_an_invalid_duration_is_refused_with_examples(
+    text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["wait", "x", f"--timeout={text}"])
+    assert "such as 30s, 5m" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["ls", "show run", "top", "break x", "wait x", "doctor"])
+def test_the_url_may_come_before_the_command(
+    command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FENCEDLOCK_URL", "environment://")
+    assert main(["--url", "option://", *command.split()]) == 2
+    assert "unknown URL scheme 'option://'" in capsys.readouterr().err
+
+
+def test_two_different_urls_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["--url", "redis://a", "ls", "--url", "redis://b"])
+    assert "pass it once" in capsys.readouterr().err

@@ -13,6 +13,7 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
+from tests.support.waiting import eventually
 
 
 def test_top_pauses_longer_after_a_long_search() -> None:
@@ -49,3 +50,37 @@ def test_a_lock_can_be_listed_shown_and_broken(
         assert json.loads(call("break", name, "-y", "--json")[1])["broken"] == [int(token)]
     assert (call("wait", name)[0], call("show", name)[0]) == (0, 1)
     assert call("break", name) == (1, f"nothing was released: lock {name!r} is free\n")
+
+
+@pytest.mark.needs(Feature.KEEP, Feature.DETACH, Feature.LOCK_DELAY)
+@pytest.mark.parametrize("ending", ["released it", "lost it", "not attached yet"])
+def test_a_process_that_has_left_a_busy_lock_is_not_called_its_holder(
+    ending: str,
+    backend: LockServer,
+    connect: Connect,
+    name: str,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    client = connect(backend.url, lock_delay=120)
+    lock = client.Lock(name, max_hold=2 if ending == "lost it" else None)
+    lock.acquire()
+    if ending == "released it":
+        lock.release(keep=120)
+    elif ending == "lost it":
+        eventually(lambda: client.inspect(name).owner == "lost")
+    else:
+        lock.detach(ttl=120)
+
+    def timeout_message() -> str:
+        """Return the message, unless the server was too slow to say why the lock is busy."""
+        with pytest.raises(fencedlock.AcquireTimeoutError) as caught, client.Lock(name).within(0):
+            pass
+        return str(caught.value) if caught.value.holder else ""
+
+    main(["show", name, "--url", backend.url])
+    for text in (capsys.readouterr().out, eventually(timeout_message)):
+        description = text.replace(name, "")
+        assert ending in description
+        assert "held" not in description
+    main(["ls", name, "--url", backend.url])
+    assert "  was " in capsys.readouterr().out

@@ -337,3 +337,10 @@ def test_the_wait_command_returns_after_run_is_killed(shell: Shell, server: Redi
     run.stdout.readline()
     run.kill()
     assert main(["wait", "x", "--timeout", "60", "--url", server.url]) == 0
+
+
+@pytest.mark.parametrize(("options", "warns"), [("", True), ("-n", False), ("-w 1h", False)])
+def test_at_least_warns_if_every_host_would_wait(options: str, warns: bool, shell: Shell) -> None:
+    run = shell(f"{RUN} x --at-least 5m {options} -- true 2>&1")
+    assert ("every host runs the command in turn" in run.stdout.read()) == warns
+    assert run.wait() == 0

@@ -15,6 +15,7 @@ import fencedlock.asyncio
 from fencedlock import Client, ConfigurationError, LockLostError
 from fencedlock._core.capabilities import Feature
 from fencedlock.testing import lose
+from tests.support.waiting import eventually
 
 Make = Callable[..., Any]
 
@@ -43,13 +44,13 @@ def expecting(raises: bool) -> AbstractContextManager[object]:
     return pytest.raises(LockLostError, match="raise_on_release_error") if raises else nullcontext()
 
 
-def logged_releases(caplog: pytest.LogCaptureFixture) -> int:
-    return sum("was lost while held" in message for message in caplog.messages)
+def logged_losses(caplog: pytest.LogCaptureFixture) -> int:
+    return sum("was lost" in message for message in caplog.messages)
 
 
 @both_settings
 @pytest.mark.parametrize("is_known", [False, True])
-def test_a_loss_is_raised_or_logged_whether_or_not_the_holder_knew_of_it(
+def test_a_loss_is_logged_once_whether_or_not_the_holder_knew_of_it(
     raises: bool, is_known: bool, client: Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     def end_hold() -> None:
@@ -63,7 +64,7 @@ def test_a_loss_is_raised_or_logged_whether_or_not_the_holder_knew_of_it(
         end_hold()
     with expecting(raises):
         asyncio.run(main())
-    assert logged_releases(caplog) == (0 if raises else 2)
+    eventually(lambda: logged_losses(caplog) == 2)
 
 
 @on_one_server

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.docs.pages import DOCS, commands_of, named_block
+from fencedlock._cli import main
+from tests.docs.pages import DOCS, named_block
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
@@ -61,16 +62,30 @@ def start_host(server: LockServer, tmp_path: Path) -> Iterator[StartHost]:
             os.killpg(each.pid, signal.SIGKILL)
 
 
+def crontab_line() -> str:
+    return named_block(DOCS / "howto" / "scheduled-jobs.rst", "crontab")
+
+
 def starts_celery_beat(host: Any) -> bool:
     return any("celery beat" in line for line in host.stdout)
 
 
-def test_a_later_host_skips_the_cron_job_silently(start_host: StartHost) -> None:
-    commands = commands_of(DOCS / "howto" / "scheduled-jobs.rst")
-    (command,) = [line for line in commands.splitlines() if "-E 0" in line]
+def test_a_later_host_skips_the_cron_job_silently(server: LockServer) -> None:
+    command = crontab_line().split(maxsplit=5)[5]
+    command = command.replace("/srv/venv/bin/", f"{PYTHON} -m ")
+    command = command.replace("redis://host:6379/0", server.url)
+    command = command.replace("/srv/backup.sh", "echo backing up")
+    like_cron = {"PATH": "/usr/bin:/bin"}
     for output in ("backing up\n", ""):
-        host = start_host(command)
-        assert (host.stdout.read(), host.wait()) == (output, 0)
+        done = subprocess.run(command, shell=True, env=like_cron, capture_output=True, text=True)
+        assert (done.stdout, done.stderr, done.returncode) == (output, "", 0)
+
+
+@pytest.mark.parametrize("words", ["--help", "run --help"])
+def test_the_help_shows_the_crontab_line(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        main(words.split())
+    assert crontab_line() in capsys.readouterr().out
 
 
 def test_a_second_host_takes_over_the_scheduler(

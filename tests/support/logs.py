@@ -16,4 +16,4 @@ def messages_except_pauses(
     test that expects an empty log must therefore allow that warning.
     """
     messages = [record.getMessage() for record in caplog.records if record.levelno >= level]
-    return [message for message in messages if "this process was paused" not in message]
+    return [message for message in messages if not message.startswith("no lease could be")]

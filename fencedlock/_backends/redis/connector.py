@@ -47,7 +47,7 @@ from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
-from fencedlock._platform.proxies import package_of_class
+from fencedlock._platform.proxies import class_of, is_from, package_of_class
 from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import (
@@ -112,11 +112,7 @@ class Connector:
         self._contact = contact or Contact(is_made=True)
         connection_class = getattr(self._pool, "connection_class", None)
         if connection_class is None or _is_for_asyncio(connection_class):
-            raise ConfigurationError(
-                f"can't connect through a {type(client).__name__}: pass a URL or a synchronous "
-                "client (redis.Redis, valkey.Valkey, RedisCluster, sentinel.master_for(service), "
-                "etcd3.client(), or a list of redis.Redis for a quorum)"
-            )
+            raise ConfigurationError(_why_unusable(client))
         if "fakeredis" in map(package_of_class, connection_class.__mro__):
             raise ConfigurationError(
                 "fakeredis keeps its data inside this process, so its locks would not exclude "
@@ -365,8 +361,30 @@ def _open_bounded(
     return BoundedSocket(sock, give_up_at, on_step)
 
 
-def _is_for_asyncio(connection_class: type) -> bool:
-    return any(cls.__module__.startswith(_ASYNCIO_PACKAGES) for cls in connection_class.__mro__)
+def _why_unusable(client: object) -> str:
+    """Say what to pass instead of an object that is not a synchronous client."""
+    problem = f"can't connect through a {class_of(client).__name__}"
+    if _is_for_asyncio(class_of(client)):
+        return (
+            "can't connect through an asyncio client: pass the URL of its server, such as "
+            "'redis://host:6379/0', or a synchronous client. The locks of fencedlock.asyncio work "
+            "with both, and do not block the event loop"
+        )
+    if is_from(client, "sqlalchemy"):
+        return (
+            f"can't connect through SQLAlchemy's {class_of(client).__name__}, because locks need "
+            "connections of their own: pass engine.url if the database is PostgreSQL"
+        )
+    if any(is_from(client, each) for each in ("psycopg", "psycopg_pool", "psycopg2", "asyncpg")):
+        return f"{problem}, because locks need connections of their own: pass a postgresql:// URL"
+    return (
+        f"{problem}: pass a URL or a synchronous client (redis.Redis, valkey.Valkey, RedisCluster, "
+        "sentinel.master_for(service), etcd3.client(), or a list of redis.Redis for a quorum)"
+    )
+
+
+def _is_for_asyncio(cls: type) -> bool:
+    return any(base.__module__.startswith(_ASYNCIO_PACKAGES) for base in cls.__mro__)
 
 
 def package_of(connection_class: type) -> str:
