@@ -1,22 +1,14 @@
-"""The service of ``docs/howto/fastapi.rst`` works as written, in several uvicorn processes.
-
-``FENCEDLOCK_REQUESTS=20000 pytest -s tests/docs/test_fastapi_page.py`` sends more requests, and
-shows their statuses.
-"""
+"""The services of ``docs/howto/fastapi.rst`` work as written, in uvicorn processes."""
 
 from __future__ import annotations
 
-import asyncio
 import os
-import random
 import signal
-import sqlite3
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -24,44 +16,44 @@ import httpx
 import pytest
 
 import fencedlock
-from tests.docs.pages import DOCS, named_block
-from tests.support.fixture_types import Connect
+from tests.docs.pages import DOCS, Addresses, named_block, save_files
+from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.programs import ROOT
-from tests.support.servers import LockServer, free_port
+from tests.support.servers import free_port
 from tests.support.waiting import eventually
 
 PAGE = DOCS / "howto" / "fastapi.rst"
-REQUESTS = int(os.environ.get("FENCEDLOCK_REQUESTS", "500"))
-ORDERS = 5
-TTL_SECONDS = 2.0
-MAX_SECONDS = 30.0
-"""The request timeout: 2 s for the lock, 2 s for the lock server, and slack for a slow machine."""
+
+PROVIDER = """
+import asyncio, pathlib, time
+
+def provider(key):
+    with open("charges", "a") as charges:
+        print(key, file=charges)
+    while pathlib.Path("provider-is-slow").exists():
+        time.sleep(0.01)
+"""
 
 pytest.importorskip("fastapi", reason="fastapi is not installed")
-pytestmark = pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here"),
+]
 
 
 class Service:
     """One uvicorn process."""
 
-    def __init__(self, folder: Path, url: str) -> None:
+    def __init__(self, module: Path) -> None:
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
-        self.killed = False
-        self._log = (folder / f"log{self.port}").open("w+")
-        _python, *arguments = named_block(PAGE, "fastapi-serve").split()
+        self._http = httpx.Client(timeout=60, headers={"Connection": "close"})
+        self._log = (module.parent / f"log{self.port}").open("w+")
+        command = named_block(PAGE, "fastapi-serve").replace("shop:", f"{module.stem}:")
         self.process = subprocess.Popen(
-            [
-                *(sys.executable, *arguments, "--port", str(self.port), "--log-level", "warning"),
-                # A request would fail if uvicorn closed an idle connection just as it is reused.
-                *("--timeout-keep-alive", "600"),
-            ],
-            cwd=folder,
-            env=os.environ
-            | {
-                "FENCEDLOCK_URL": f"{url}?ttl={TTL_SECONDS}",
-                "PYTHONPATH": str(ROOT),
-            },
+            [sys.executable, *command.split()[1:], f"--port={self.port}", "--log-level=warning"],
+            cwd=module.parent,
+            env=os.environ | {"PYTHONPATH": str(ROOT)},
             stderr=self._log,
         )
         eventually(self._answers)
@@ -77,166 +69,134 @@ class Service:
         self._log.seek(0)
         return self._log.read()
 
-    def kill(self) -> None:
-        self.killed = True
-        self.process.kill()
+    def pay(self, order: int = 1, key: str = "demo") -> httpx.Response:
+        return self._http.post(f"{self.url}/orders/{order}/pay", headers={"Api-Key": key})
 
     def stop(self) -> None:
         self.process.send_signal(signal.SIGCONT)
         self.process.terminate()
         self.process.wait(60)
+        print(self.said())
         self._log.close()
+        self._http.close()
+
+
+def edit(file: Path, old: str, new: str) -> None:
+    assert file.read_text().count(old) == 1
+    file.write_text(file.read_text().replace(old, new))
+
+
+def charges(folder: Path) -> list[str]:
+    return (folder / "charges").read_text().split()
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Callable[[str], Service]]:
-    (tmp_path / "shop.py").write_text(named_block(PAGE, "fastapi-service"))
+def server(own_server: Callable[..., Any]) -> Any:
+    return own_server(any_postgresql())
+
+
+@pytest.fixture(params=["shop.py", "shop_async.py"])
+def module(
+    request: pytest.FixtureRequest,
+    server: PostgreSQLLockServer,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Path:
+    """The file of one service, with its tables and with a provider that records the charges."""
+    monkeypatch.delenv("DATABASE_URL", raising=False)
+    save_files(PAGE, tmp_path, Addresses("", "", "", postgresql=server.url))
+    subprocess.run([sys.executable, "common.py"], cwd=tmp_path, check=True)
+    file: Path = tmp_path / request.param
+    call = "await asyncio.to_thread(provider, " if "async" in file.name else "provider("
+    edit(file, '"""Call your payment provider here."""', f"{call}idempotency_key)\n{PROVIDER}")
+    (tmp_path / "charges").touch()
+    return file
+
+
+@pytest.fixture
+def start(module: Path) -> Iterator[Callable[[], Service]]:
     services: list[Service] = []
 
-    def start(url: str) -> Service:
-        services.append(Service(tmp_path, url))
+    def start() -> Service:
+        services.append(Service(module))
         return services[-1]
 
     yield start
+    (module.parent / "provider-is-slow").unlink(missing_ok=True)
     for service in services:
         service.stop()
 
 
-@pytest.mark.slow
-def test_lock_errors_map_to_http_423_409_and_503(
-    start: Callable[[str], Service],
-    own_server: Callable[..., Any],
-    connect: Connect,
-    tmp_path: Path,
+def test_concurrent_requests_charge_each_order_once(
+    start: Callable[[], Service], module: Path
 ) -> None:
-    server = own_server()
-    service, client = start(server.url), connect(server.url, ttl=10)
-    pay = f"{service.url}/orders/1/pay?amount=5"
-    assert httpx.post(pay).json() == {"paid": 5}
-    assert httpx.post(pay).json() == {"paid": 10}
-    with client.RLock("orders/1"):
-        busy = httpx.post(pay, timeout=MAX_SECONDS)
-        assert (busy.status_code, busy.headers["Retry-After"]) == (423, "1")
-    with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as db:
-        db.execute("UPDATE fences SET token = token + 1000000000000")
-    assert httpx.post(pay).status_code == 409
-    server.kill()
-    away = httpx.post(f"{service.url}/orders/2/pay?amount=5", timeout=MAX_SECONDS)
-    assert (away.status_code, away.headers["Retry-After"]) == (503, "1")
+    """There are more requests than connections in the pools, and than threads in FastAPI."""
+    edit(module, "timeout=5", "timeout=50")
+    services = [start(), start()]
+    with ThreadPoolExecutor(99) as threads:
+        responses = threads.map(lambda number: services[number % 2].pay(1 + number % 3), range(99))
+        assert Counter(each.status_code for each in responses) == {200: 3, 400: 96}
+    assert sorted(charges(module.parent)) == ["order-1", "order-2", "order-3"]
 
 
-@pytest.mark.parametrize("kind", ["async def", "def"])
-def test_a_payment_succeeds_if_the_lock_is_lost_after_the_fence_check(
-    kind: str,
-    own_server: Callable[..., Any],
-    connect: Connect,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+def test_a_login_may_leave_its_transaction_open(start: Callable[[], Service], module: Path) -> None:
+    edit(module, "session.commit()  # frees", "session.connection()  # keeps")
+    service = start()
+    assert service.pay().json() == {"status": "paid"}
+    assert service.pay().status_code == 400
+
+
+def test_a_busy_lock_gives_423_but_only_after_a_login(
+    start: Callable[[], Service], client: fencedlock.Client
 ) -> None:
-    """The lock is lost between the check and the release, and the service starts twice."""
-    server = own_server()
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("FENCEDLOCK_URL", server.url)
-    code = named_block(PAGE, "fastapi-service")
-    if kind == "def":
-        dependency = named_block(PAGE, "fastapi-sync-dependency")
-        assert code.count("OrderToken = ") == 1
-        code = code.replace("OrderToken = ", f"{dependency}\n\nOrderToken = ")
-    shop: dict[str, Any] = {"__name__": "shop"}
-    exec(compile(code, "shop.py", "exec"), shop)
-    client = connect(server.url)
-    check = shop["fence"].check
-
-    async def lose_after(db: Any, token: fencedlock.FencingToken) -> None:
-        await check(db, token)
-        assert client.force_release(token.lock) is not None
-
-    monkeypatch.setattr(shop["fence"], "check", lose_after)
-
-    async def pay() -> httpx.Response:
-        transport = httpx.ASGITransport(shop["app"])
-        async with (
-            shop["lifespan"](shop["app"]),
-            httpx.AsyncClient(transport=transport, base_url="http://shop") as http,
-        ):
-            return await http.post("/orders/1/pay?amount=5")
-
-    for times in (1, 2):
-        answer = asyncio.run(pay())
-        assert (answer.status_code, answer.json()) == (200, {"paid": 5 * times})
+    service = start()
+    with client.Lock("orders/1"):
+        assert service.pay(key="wrong").status_code == 401
+        busy = service.pay()
+    assert (busy.status_code, busy.headers["Retry-After"]) == (423, "5")
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(max(300, REQUESTS))
-def test_no_payment_is_lost_when_workers_and_the_lock_server_fail(
-    start: Callable[[str], Service], own_server: Callable[..., Any], tmp_path: Path
+def test_a_worker_that_freezes_during_the_charge_cannot_write(
+    start: Callable[[], Service], module: Path
 ) -> None:
-    server: LockServer = own_server(appendonly="yes")
-    services = [start(server.url) for _ in range(3)]
-    outcomes: Counter[int | str] = Counter()
-    paid: Counter[int] = Counter()
-    unknown: Counter[int] = Counter()
-    slowest = 0.0
-
-    async def send(http: httpx.AsyncClient, number: int, room: asyncio.Semaphore) -> None:
-        nonlocal slowest
-        async with room:
-            order = number % ORDERS
-            service = random.choice([each for each in services if not each.killed])
-            begun = time.monotonic()
-            try:
-                got = await http.post(f"{service.url}/orders/{order}/pay?amount=1")
-            except httpx.TransportError:
-                assert service.killed, service.said()
-                outcomes["killed"] += 1
-                unknown[order] += 1
-                return
-            if service is not services[1]:  # that service is frozen for a while
-                slowest = max(slowest, time.monotonic() - begun)
-            outcomes[got.status_code] += 1
-            assert got.status_code in (200, 409, 423, 503), got.text
-            paid[order] += got.status_code == 200
-
-    async def disturb() -> None:
-        async def reached(fraction: float) -> None:
-            while sum(outcomes.values()) < fraction * REQUESTS:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-
-        await reached(0.2)
-        services[0].kill()
-        await reached(0.3)
-        services[1].process.send_signal(signal.SIGSTOP)
-        await asyncio.sleep(1.5 * TTL_SECONDS)
-        services[1].process.send_signal(signal.SIGCONT)
-        await reached(0.5)
-        await asyncio.to_thread(server.kill)
-        await asyncio.to_thread(server.start)
-        await reached(0.7)
-        await asyncio.to_thread(lose_data, server)
-
-    async def main() -> None:
-        room = asyncio.Semaphore(20)
-        async with httpx.AsyncClient(timeout=MAX_SECONDS, limits=httpx.Limits()) as http:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(disturb())
-                for number in range(REQUESTS):
-                    tasks.create_task(send(http, number, room))
-
-    asyncio.run(main())
-    print(f"{dict(outcomes)}, the slowest request took {slowest:.1f} s")
-    assert sum(outcomes.values()) == REQUESTS
-    assert slowest < MAX_SECONDS
-    with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
-        found = {int(order): amount for order, amount in db.execute("SELECT * FROM orders")}
-    for order in range(ORDERS):
-        assert paid[order] <= found[order] <= paid[order] + unknown[order]
+    folder = module.parent
+    edit(module, "timeout=5", "timeout=50")
+    healthy = start()
+    edit(folder / "common.py", "configure(URL)", "configure(URL, ttl=3)")
+    frozen = start()
+    (folder / "provider-is-slow").touch()
+    with ThreadPoolExecutor(1) as threads:
+        late = threads.submit(frozen.pay)
+        eventually(lambda: charges(folder))
+        frozen.process.send_signal(signal.SIGSTOP)
+        (folder / "provider-is-slow").unlink()
+        assert healthy.pay().status_code == 200
+        frozen.process.send_signal(signal.SIGCONT)
+        assert late.result().status_code == 409
+    assert charges(folder) == ["order-1", "order-1"]  # the same idempotency key
+    eventually(lambda: frozen.said().count("was lost") == 1)
 
 
-def lose_data(server: Any) -> None:
-    """Restart the lock server without its data."""
-    server.kill()
-    for file in server.folder.glob("appendonlydir/*"):
-        file.unlink()
-    server.start()
-    with server.client() as raw:
-        assert raw.dbsize() < ORDERS * 5
+def test_the_locks_can_be_in_redis_and_its_outage_gives_503(
+    start: Callable[[], Service], module: Path, own_server: Callable[..., Any]
+) -> None:
+    redis = own_server()
+    common = module.with_name("common.py")
+    edit(common, "configure(URL)", f"configure({redis.url!r})")
+    edit(common, "postgresql import PostgreSQLLockFence", "sqlalchemy import SQLAlchemyFence")
+    create = "with create_engine(URL).begin() as db: fence.create(db)"
+    edit(common, "PostgreSQLLockFence()", f"SQLAlchemyFence()\n{create}")
+    service = start()
+    assert service.pay().status_code == 200
+    redis.kill()
+    assert service.pay(2).status_code == 503
+
+
+def test_the_own_dependency_responds_with_409(
+    start: Callable[[], Service], module: Path, client: fencedlock.Client
+) -> None:
+    edit(module, "@app.post", named_block(PAGE, "fastapi-own-dependency") + "@app.post")
+    service = start()
+    with client.Lock("orders/1"):
+        assert service.pay().status_code == 409
+    assert service.pay().status_code == 200

@@ -16,7 +16,7 @@ app = FastAPI()
 
 
 def get_session():
-    with Session(engine) as session:
+    with Session(engine, expire_on_commit=False) as session:
         yield session
 
 
@@ -34,24 +34,23 @@ OrderToken = Annotated[
 
 @app.post("/orders", status_code=201)
 def create_order(total: int, session: Database):
-    with session.begin():
-        order = Order(total=total)
-        session.add(order)
-        session.flush()
-        return {"id": order.id}
+    order = Order(total=total)
+    session.add(order)
+    session.commit()
+    return {"id": order.id}
 
 
 @app.post("/orders/{order_id}/pay")
 def pay(order_id: int, amount: int, token: OrderToken, session: Database):
-    with session.begin():
-        fence.check(session, token)  # always check before you read
-        order = session.get(Order, order_id)
-        if order is None:
-            raise HTTPException(404, "There is no such order.")
-        if not 0 < amount <= order.total - order.paid:
-            raise HTTPException(422, "This amount is not due.")
-        order.paid += amount
-        return {"paid": order.paid}
+    fence.check(session, token)  # always check before you read
+    order = session.get(Order, order_id)
+    if order is None:
+        raise HTTPException(404, "There is no such order.")
+    if not 0 < amount <= order.total - order.paid:
+        raise HTTPException(422, "This amount is not due.")
+    order.paid += amount
+    session.commit()
+    return {"paid": order.paid}
 
 
 @app.exception_handler(fencedlock.StaleTokenError)
