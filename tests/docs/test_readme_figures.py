@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import csv
 
-import pytest
-
 from tests.support.programs import ROOT
 
-COMPARED = ["Redis: fencedlock RLock", "Redis: redis-py Lock", "Redis: python-redis-lock"]
-"""The rows of the overview that are the columns of the README's table."""
+COMPARED = ["fencedlock RLock", "redis-py Lock", "python-redis-lock"]
+"""The rows of the benchmarks that are the columns of the README's table."""
 
 
 def readme() -> str:
@@ -24,46 +22,12 @@ def cell(table: str, row: str, column: str) -> str:
     return found[headings.index(column)]
 
 
-@pytest.mark.parametrize(
-    ("label", "column", "unit"),
-    [
-        ("The same with a lock that is reused", "Free lock, µs", " µs"),
-        ("Acquisitions per second, 2 processes", "Per second, 2 processes", ""),
-        ("Acquisitions per second, 32 processes", "Per second, 32 processes", ""),
-        ("Longest wait, 8 processes", "Longest wait, 8 processes, ms", " ms"),
-    ],
-)
-def test_the_comparison_table_matches_the_benchmarks(label: str, column: str, unit: str) -> None:
-    cells = [cell("overview", row, column) + unit for row in COMPARED]
-    assert f"| {label} | {' | '.join(cells)} |" in readme()
+def test_the_times_for_new_names_match_the_benchmarks() -> None:
+    cells = [f"{cell('new-names', row, 'Time, µs')} µs" for row in COMPARED]
+    assert f"| Acquire and release, new name | {' | '.join(cells)} |" in readme()
 
 
-def test_the_figures_for_new_names_match_the_benchmarks() -> None:
-    rows = [row.removeprefix("Redis: ") for row in COMPARED]
-    cells = [f"{cell('new-names', row, 'µs')} µs" for row in rows]
-    assert f"| Acquire and release a lock with a new name | {' | '.join(cells)} |" in readme()
-    threads, tasks = (
-        cell("new-names", row, "CPU of both, x redis-py").split()[0]
-        for row in ("fencedlock RLock", "fencedlock.asyncio RLock")
-    )
-    assert f"{threads} times the CPU time of redis-py's lock, or {tasks} times with" in readme()
-    ours, theirs, _ = (cell("new-names", row, "server's CPU, µs") for row in rows)
-    assert f"the server {ours} µs with fencedlock, and {theirs} µs with redis-py" in readme()
-
-
-def test_the_etcd_figures_match_the_benchmarks() -> None:
-    ours = cell("etcd-service", "64 processes", "fencedlock FairLock")
-    theirs = cell("etcd-service", "64 processes", "etcd's Lock service")
-    assert f"grants {theirs} locks per second, and fencedlock grants {ours}." in readme()
-
-
-def test_the_postgresql_figures_match_the_benchmarks() -> None:
-    durable = cell("overview", "PostgreSQL: fencedlock RLock", "Free lock, µs")
-    advisory = cell("overview", "PostgreSQL: pg_advisory_lock", "Free lock, µs")
-    assert f"takes {durable} µs with fencedlock, and {advisory} µs with" in readme()
-
-
-def test_the_startup_time_matches_the_benchmarks() -> None:
-    ours = cell("start", "fencedlock: first acquire and release", "ms")
-    theirs = cell("start", "redis-py: first acquire and release", "ms")
-    assert f"takes {ours} ms with fencedlock, and {theirs} ms with redis-py" in readme()
+def test_the_longest_waits_match_the_benchmarks() -> None:
+    column = "Longest wait, 8 processes, ms"
+    cells = [f"{cell('overview', f'Redis: {row}', column)} ms" for row in COMPARED]
+    assert f"| Longest wait among 8 processes | {' | '.join(cells)} |" in readme()

@@ -263,10 +263,10 @@ def on_crowds(folder: Path, report: Report, rounds: int, seconds: float) -> None
 
 def on_etcd_service(folder: Path, report: Report, rounds: int, seconds: float) -> None:
     results = crowds.against_the_lock_service(rounds, 0.0, crowds.CLIENTS)
-    title = "acquisitions/s, empty section"
+    title = "Acquisitions per second, empty section"
     report.add(crowds.service_table("etcd-service", title, results))
     results = crowds.against_the_lock_service(rounds, 0.02, [8, 64])
-    title = "acquisitions/s, section of 20 ms"
+    title = "Acquisitions per second, section of 20 ms"
     report.add(crowds.service_table("etcd-service-20ms", title, results))
 
 

@@ -33,10 +33,10 @@ from tests.tools.benchmarks.uncontended import on_one_cpu
 
 CLIENTS = [2, 8, 32, 64]
 
-RATE = "sections/s"
-CPU = "CPU a section, ms"
-MESSAGES = "messages a section"
-SCRIPTS = "scripts a section"
+RATE = "Sections per second"
+CPU = "CPU time per section, ms"
+MESSAGES = "Messages per section"
+SCRIPTS = "Scripts per section"
 
 
 @contextmanager
@@ -134,8 +134,8 @@ def killed_worker() -> Figures:
         print("release", file=holder.stdin, flush=True)
         seconds = figures_of(holder)["seconds"]
     return {
-        "commands, x those before the kill": after / calm,
-        "next one holds after, ms": 1000 * seconds,
+        "Commands relative to before the kill": after / calm,
+        "Time until the next holder, ms": 1000 * seconds,
     }
 
 
@@ -146,7 +146,7 @@ def permit_beside_holders() -> Figures:
             with worker("permit_beside", server.url, "x", holders) as run:
                 times.append(figures_of(run))
     few, many = times
-    return {f"time if {case}, x that beside 10": many[case] / few[case] for case in few}
+    return {f"Time if {case}, relative to 10 holders": many[case] / few[case] for case in few}
 
 
 @contextmanager
@@ -218,8 +218,12 @@ def column(rounds: list[Figures], figure: str = RATE) -> list[float]:
 
 
 def service_table(name: str, title: str, results: list[Contention]) -> Table:
-    headings = ["fencedlock FairLock", "etcd's Lock service", "x the service"]
-    table = Table(name, [title, *headings, "messages a turn"])
+    headings = [
+        "With fencedlock's FairLock",
+        "With etcd's Lock service",
+        "Rate relative to the service",
+    ]
+    table = Table(name, [title, *headings, "Messages per turn"])
     for count, ours, service in results:
         rates = column(ours)
         table.rows.append(

@@ -43,7 +43,7 @@ def in_turns(name: str, title: str, ways: Mapping[str, Callable[[], float]], rou
         [label, f"{1e6 * statistics.median(times):.1f}", ratio(times, columns[0])]
         for label, times in zip(ways, columns, strict=True)
     ]
-    return Table(name, [title, "µs", "x the first"], rows)
+    return Table(name, [title, "Time, µs", "Time relative to the first row"], rows)
 
 
 def cycle(lock: Any) -> float:

@@ -139,6 +139,11 @@ def measure(folder: Path, rounds: int) -> Table:
         SQLiteFence().create(db)
         db.execute("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)")
         db.execute("INSERT INTO accounts VALUES (1, 0)")
-    headings = ["CPU time of one statement", "µs without a fence", "µs with a fence", "ratio"]
+    headings = [
+        "CPU time of one statement",
+        "Without a fence, µs",
+        "With a fence, µs",
+        "Relative time",
+    ]
     rows = [[label, *compare(program, path, rounds)] for label, program in PROGRAMS.items()]
     return Table("fences", headings, rows)

@@ -225,10 +225,10 @@ def table(
     """Return a table with a row for each contestant. If bare messages were measured, each rate is
     also given as a share of theirs.
     """
-    made = Table(name, [title, "acquisitions/s", f"x {base}"])
-    made.headings += ["x bare messages"] if measured.messages else []
-    made.headings += ["longest wait", "busiest/idlest"]
-    made.headings += ["bystander's stall"] if with_stall else []
+    made = Table(name, [title, "Acquisitions per second", f"Rate relative to {base}"])
+    made.headings += ["Rate relative to bare messages"] if measured.messages else []
+    made.headings += ["Longest wait", "Most turns divided by fewest"]
+    made.headings += ["Longest delay of another thread"] if with_stall else []
     base_rates = _rates(measured.runs[base])
     for label, runs in measured.runs.items():
         rates = _rates(runs)

@@ -27,12 +27,12 @@ def measure(port: int, server_pid: int, counts: list[int], seconds: float) -> Ta
         "holds",
         [
             "locks held by one client",
-            "acquired in",
-            "kB of client memory each",
-            "% of a core, client",
-            "% of a core, server",
-            "renewals/s",
-            "threads of ours",
+            "Time to acquire them",
+            "Client's memory per lock, kB",
+            "Client's CPU, % of a core",
+            "Server's CPU, % of a core",
+            "Renewals per second",
+            "Background threads",
         ],
     )
     for count in counts:

@@ -146,7 +146,7 @@ def measure(servers: Sequence[RedisServer], labels: Sequence[str], rounds: int) 
     made = Table("link", ["acquire and release, over a link"])
     rows = {label: [label] for label in labels}
     for trip_seconds in TRIPS_SECONDS:
-        made.headings += [f"{1000 * trip_seconds:g} ms: µs", "in trips"]
+        made.headings += [f"Time with {1000 * trip_seconds:g} ms latency, µs", "In round trips"]
         with delayed(ports, trip_seconds) as ends, on_one_cpu(*servers):
             locks = {label: CONTESTANTS[label][0](ends) for label in labels}
             times: dict[str, list[float]] = {label: [] for label in labels}

@@ -40,7 +40,7 @@ POSTGRESQL_BLOCK_SECONDS = 0.5
 NAMES_PER_SECOND = 1000
 """The steady rate for which the memory is given."""
 
-ELAPSED = "µs"
+ELAPSED = "Time, µs"
 CLIENT = "client's CPU, µs"
 SERVER = "server's CPU, µs"
 TOTAL = "CPU of both, µs"
@@ -121,7 +121,10 @@ def pairs_with(hiredis: Path | None) -> list[Pair]:
 
 def peers_table(results: Results, pairs: list[Pair]) -> Table:
     figures = [ELAPSED, CLIENT, SERVER]
-    table = Table("new-names", ["Redis, a new name each time", *figures, "CPU of both, x redis-py"])
+    table = Table(
+        "new-names",
+        ["Redis, a new name each time", *figures, "Total CPU time relative to redis-py"],
+    )
     for label, side, reference in pairs:
         table.rows.append(
             [
@@ -190,7 +193,7 @@ def memory_rows(other: Path) -> list[list[str]]:
 def measure(options: argparse.Namespace, other: Path) -> list[Table]:
     label = label_of(other)
     changes = Table(
-        "new-names-changes", ["A new name each time", "this version", label, f"x {label}"]
+        "new-names-changes", ["A new name each time", "this version", label, f"Relative to {label}"]
     )
     tables = [changes]
     if "redis" in options.parts:
@@ -245,14 +248,14 @@ def main() -> None:
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
     if options.hiredis and not (options.hiredis / "hiredis").is_dir():
         parser.error(f"hiredis is not in {options.hiredis}")
-    if options.report and set(options.parts) != set(PARTS):
-        parser.error("a report needs all parts")
-    for table in measure(options, other):
+    if options.report and "redis" not in options.parts:
+        parser.error("a report needs the part redis")
+    tables = measure(options, other)
+    for table in tables:
         table.show()
-        if options.report:
-            table.save(options.report)
     if options.report:
-        command = [*parser.prog.split(), "OTHER", "--rounds", str(options.rounds)]
+        tables[0].save(options.report)  # The comparison with the other checkout is not published.
+        command = [*parser.prog.split(), "OTHER", *options.parts, "--rounds", str(options.rounds)]
         command += ["--seconds", f"{options.seconds:g}"]
         command += ["--hiredis", "FOLDER"] if options.hiredis else []
         command += ["--report", "docs/speed"]

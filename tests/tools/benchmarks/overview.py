@@ -129,7 +129,7 @@ def draw(results: Overview, folder: Path) -> None:
     plots.bars(
         folder / "free.svg",
         "Acquiring and releasing a free lock (lower is better)",
-        "µs",
+        "Time, µs",
         _microseconds(results),
     )
     plots.bars(
@@ -141,6 +141,6 @@ def draw(results: Overview, folder: Path) -> None:
     plots.bars(
         folder / "wait.svg",
         f"The longest wait among {among} (lower is better)",
-        "ms",
+        "Time, ms",
         _longest_waits_ms(results),
     )

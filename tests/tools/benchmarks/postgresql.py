@@ -184,7 +184,9 @@ def with_a_distant_standby(sizes: Sizes) -> Iterator[Table]:
             for locks, measured in rates.items():
                 measured.append(_grants_a_second(server.url, locks, 5 * sizes.seconds))
     title = f"3 clients for each lock, commits of {1000 * STANDBY_SECONDS:.0f} ms or more"
-    table = Table("postgresql-standby", [title, "acquisitions/s", "x 1 lock"])
+    table = Table(
+        "postgresql-standby", [title, "Acquisitions per second", "Rate relative to 1 lock"]
+    )
     for locks, measured in rates.items():
         label = "1 lock" if locks == 1 else f"{locks} locks"
         table.rows.append([label, f"{statistics.median(measured):.0f}", ratio(measured, rates[1])])
@@ -214,12 +216,12 @@ def beside_a_snapshot(sizes: Sizes) -> Iterator[Table]:
         "postgresql-snapshot",
         [
             f"{cycles:,} cycles beside an open snapshot, durable=false",
-            "µs before the snapshot",
-            "µs, first tenth",
-            "µs, last tenth",
-            "x first tenth",
-            "waiters a cycle",
-            *(f"kB of {name}" for name in _TABLES),
+            "Before the snapshot, µs",
+            "First tenth, µs",
+            "Last tenth, µs",
+            "Last tenth relative to first",
+            "Waiters per cycle",
+            *(f"Table of {name}, kB" for name in _TABLES),
         ],
     )
     for title, processes in (("1 process", 1), ("4 processes", 4)):
@@ -300,10 +302,10 @@ def long_run(sizes: Sizes) -> Iterator[Table]:
         [
             "cycles so far, durable=false",
             "seconds so far",
-            "µs a cycle",
-            "transaction ids a cycle",
+            "Time per cycle, µs",
+            "Transaction IDs per cycle",
             "autovacuum runs so far",
-            *(f"kB of {name}" for name in _TABLES),
+            *(f"Table of {name}, kB" for name in _TABLES),
         ],
     )
     vacuums = "SELECT sum(autovacuum_count) FROM pg_stat_user_tables"

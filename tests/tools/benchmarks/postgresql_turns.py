@@ -141,12 +141,18 @@ def measure(server: Server, other: Path, rows: list[str], seconds: float) -> Ite
     label = label_of(other)
     version = server.sql("SHOW server_version")[0][0].split()[0]
     if timed := [row for name, row in ROWS.items() if name in rows]:
-        headings = ["ms", f"ms, {label}", "ms, floor", f"x {label}", "server CPU, ms"]
+        headings = [
+            "Time, ms",
+            f"Time of {label}, ms",
+            "Time of the floor, ms",
+            f"Relative to {label}",
+            "server CPU, ms",
+        ]
         cells = [compare(server, other, row, seconds) for row in timed]
         yield Table("postgresql-turns", [f"one turn, PostgreSQL {version}", *headings], cells)
     if CROWD in rows:
         title = f"PgBouncer, {CROWD_PROCESSES * PERMIT_TASKS:,} tasks, Semaphore({PERMITS})"
-        table = Table("postgresql-polling", [title, "requests a call", "% of the permits in use"])
+        table = Table("postgresql-polling", [title, "Requests per call", "Permits in use, %"])
         for side, checkout in (("this version", ROOT), (label, other)):
             table.rows.append([side, *crowd(server, checkout, seconds)])
         yield table

@@ -149,7 +149,7 @@ def of_a_queue(port: int, times: int, others: int = 0) -> dict[str, Cost]:
         claim = scene.claim()
         meter.of("acquire, and wait", partial(ask, claim))
         queue.append(claim)
-        meter.of("beat of a waiter", partial(scene.keep_alive, claim))
+        meter.of("keepalive of a waiter", partial(scene.keep_alive, claim))
         meter.of("one try at a held lock", partial(ask, scene.claim(), queue=False))
         meter.of("release, and hand over", partial(release, holder))
         holder = scene.hold(queue.popleft())
@@ -170,7 +170,7 @@ def of_peers(port: int, times: int) -> dict[str, Cost]:
 
 
 def table(port: int, times: int) -> Table:
-    made = Table("server", ["at the server, for each operation", "commands", "µs"])
+    made = Table("server", ["at the server, for each operation", "commands", "Time, µs"])
     for costs in (of_free_locks(port, times), of_a_queue(port, times), of_peers(port, times)):
         made.rows += [[operation, *cost.cells()] for operation, cost in costs.items()]
     return made
@@ -182,7 +182,7 @@ def growth(port: int, times: int, beside: str, others: list[int]) -> Table:
     columns = [measure(port, times, count) for count in others]
     made = Table(
         f"growth-{beside}",
-        [f"µs at the server, {beside} besides", *(f"{count:,}" for count in others)],
+        ["Time on the server, µs", *(f"{count:,} other {beside}" for count in others)],
     )
     for operation in columns[0]:
         made.rows.append([operation, *(column[operation].cells()[1] for column in columns)])

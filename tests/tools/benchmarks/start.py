@@ -34,7 +34,7 @@ def measure(port: int, rounds: int) -> Table:
             subprocess.run([sys.executable, "-c", code.format(port=port)], check=True)
             seconds[what].append(time.perf_counter() - begun)
     bare = statistics.median(seconds["python -c pass"][1:])
-    made = Table("start", ["a whole process", "ms", "ms beyond Python itself"])
+    made = Table("start", ["a whole process", "Time, ms", "Time beyond Python's own start, ms"])
     for what, each in seconds.items():
         median = statistics.median(each[1:])
         made.rows.append([what, f"{1000 * median:.0f}", f"{1000 * (median - bare):.0f}"])

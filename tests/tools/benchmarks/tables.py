@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import csv
+import re
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+
+_RANGE = re.compile(r" \([\d.]+-[\d.]+\)$")
+"""The end of a cell that :func:`ratio` has returned."""
 
 
 @dataclass
@@ -39,14 +43,19 @@ class Table:
         print(flush=True)
 
     def save(self, folder: Path) -> None:
-        with (folder / f"{self.name}.csv").open("w", newline="") as file:
-            csv.writer(file, lineterminator="\n").writerows([self.headings, *self.rows])
+        """Write the table for the documentation, which shows ratios without their ranges."""
+        headings = [heading[0].upper() + heading[1:] for heading in self.headings]
+        rows = [[_RANGE.sub("", cell) for cell in row] for row in self.rows]
+        with (folder / f"{self.name}.csv").open("w", encoding="utf-8", newline="") as file:
+            csv.writer(file, lineterminator="\n").writerows([headings, *rows])
 
 
 def ratio(values: Sequence[float], base: Sequence[float]) -> str:
     """Return the median and the range of the ratios of values to the base. Each ratio is that of
     one round.
     """
+    if values == base:
+        return "reference"
     quotients = [value / other for value, other in zip(values, base, strict=True)]
     median = statistics.median(quotients)
     digits = 2 if median >= 0.05 else 4

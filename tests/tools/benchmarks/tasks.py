@@ -338,8 +338,10 @@ def table(
     name: str, title: str, measured: Measured, bases: list[str], *, with_waits: bool = True
 ) -> Table:
     """Return a table with a row for each contestant."""
-    made = Table(name, [title, "acquisitions/s", *(f"x {base}" for base in bases)])
-    made.headings += ["longest wait", "busiest/idlest"] if with_waits else []
+    made = Table(
+        name, [title, "Acquisitions per second", *(f"Rate relative to {base}" for base in bases)]
+    )
+    made.headings += ["Longest wait", "Most turns divided by fewest"] if with_waits else []
     rates = {label: [run.rate for run in runs] for label, runs in measured.runs.items()}
     for label, runs in measured.runs.items():
         row = [label, f"{statistics.median(rates[label]):.0f}"]

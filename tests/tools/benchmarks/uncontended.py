@@ -116,7 +116,10 @@ def _pin(pid: int, cpus: set[int]) -> None:
 
 
 def table(name: str, what: str, times: dict[str, list[float]], bases: list[str]) -> Table:
-    made = Table(name, [f"{what}, pinned to one CPU", "µs", *(f"x {base}" for base in bases)])
+    made = Table(
+        name,
+        [f"{what}, pinned to one CPU", "Time, µs", *(f"Time relative to {base}" for base in bases)],
+    )
     for label, seconds in times.items():
         median = 1e6 * statistics.median(seconds)
         made.rows.append(

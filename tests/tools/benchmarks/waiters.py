@@ -32,13 +32,13 @@ def measure(port: int, server_pid: int, counts: list[int], seconds: float) -> Ta
     made = Table(
         "waiters",
         [
-            "waiting claims in 10 processes",
+            "Waiters in 10 processes",
             "hand-offs",
-            "median of one",
-            "99 % are below",
-            "connections a process",
-            "% of a core, 10 clients",
-            "% of a core, server",
+            "Median time",
+            "99th percentile",
+            "Connections per process",
+            "CPU of 10 clients, % of a core",
+            "Server's CPU, % of a core",
         ],
     )
     for count in counts:
