@@ -32,7 +32,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install tox
-      - run: python -m tox run -e ${{ matrix.python == '3.14t' && 'py314t' || 'py' }} -- -m "not slow"
+      - run: python -m tox run -e ${{ matrix.python == '3.14t' && 'py314t' || 'full' }} -- -m "not slow" --hypothesis-profile=brief
   check:
     name: ${{ matrix.environment }}
     runs-on: ubuntu-latest

@@ -28,8 +28,6 @@ from tests.support.proxy import HOLD, HOLD_AND_CUT
 from tests.support.servers import RedisServer
 from tests.support.waiting import collect_garbage, eventually
 
-pytestmark = pytest.mark.smoke
-
 ISSUE_TOKEN = redis.Redis().register_script(_ISSUE_TOKEN).sha.encode()
 
 

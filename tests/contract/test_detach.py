@@ -28,11 +28,12 @@ from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.smoke, pytest.mark.needs(Feature.DETACH)]
+pytestmark = pytest.mark.needs(Feature.DETACH)
 
 CLASSES = pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 
 
+@pytest.mark.smoke
 @CLASSES
 def test_attach_continues_the_hold_with_the_same_token(
     cls: str, client: fencedlock.Client, other: Contender, backend: LockServer, name: str

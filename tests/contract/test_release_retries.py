@@ -18,13 +18,19 @@ from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
+@pytest.mark.parametrize("total", [3, pytest.param(1100, marks=pytest.mark.slow)])
 def test_all_releases_during_an_outage_are_retried(
-    backend: LockServer, client: fencedlock.Client, connect: Connect, proxy: Any, name: str
+    total: int,
+    backend: LockServer,
+    client: fencedlock.Client,
+    connect: Connect,
+    proxy: Any,
+    name: str,
 ) -> None:
     wire = proxy(backend)
     remote = connect(wire.url, ttl=600, socket_timeout=2)
-    locks = [fencedlock.asyncio.Lock(f"{name}/{number}", client=remote) for number in range(1100)]
+    locks = [fencedlock.asyncio.Lock(f"{name}/{number}", client=remote) for number in range(total)]
 
     async def take() -> None:
         for lock in locks:

@@ -25,7 +25,6 @@ KEEP_SECONDS = 1.0
 CLASSES = pytest.mark.parametrize("cls", ["RLock", "FairLock", "Lock"])
 
 
-@pytest.mark.slow
 @CLASSES
 def test_nobody_acquires_the_lock_until_keep_expires(
     cls: str, client: fencedlock.Client, other: Contender, backend: LockServer, name: str

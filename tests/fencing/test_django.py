@@ -10,8 +10,6 @@ import pytest
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from tests.fencing.stores import Database, django_alias
 
-pytestmark = pytest.mark.smoke
-
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 
 

@@ -20,8 +20,6 @@ from fencedlock.fencing.postgresql import PostgreSQLFence
 from tests.fencing.stores import TABLES, Database
 from tests.support.databases import DatabaseServer, PostgreSQLServer
 
-pytestmark = pytest.mark.smoke
-
 OLD, NEW = FencingToken("accounts/a", 5), FencingToken("accounts/a", 6)
 FENCE = PostgreSQLFence()
 

@@ -28,8 +28,6 @@ from tests.support.programs import ROOT
 from tests.support.servers import free_port, start_server
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.smoke
-
 FOLDER = ROOT / "docs" / "metrics"
 
 

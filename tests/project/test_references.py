@@ -46,6 +46,25 @@ def test_pytest_collects_each_test_that_a_guarantee_names() -> None:
     assert set(named) - set(collected) == set()
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="some test files are not imported on Windows")
+def test_each_guarantee_has_a_smoke_test_on_each_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("grpc", reason="grpcio is not installed")
+    monkeypatch.delenv("FENCEDLOCK_SERVERS", raising=False)
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "smoke and not slow"]
+    collected = subprocess.check_output(command, cwd=ROOT, text=True)
+    _, *parts = re.split(r"(.+)\n-+\n", read("docs/guarantee-tests.rst"))
+    assert parts
+    missing = []
+    for guarantee, section in zip(parts[::2], parts[1::2], strict=True):
+        names = "|".join(re.findall(r"``(test_\w+)``", section))
+        # The tests of a guarantee for one server need no parameter that names the server.
+        servers = [""] if " only)" in guarantee else ["redis|valkey", "etcd", "postgresql"]
+        for server in servers:
+            if not re.search(rf"::({names})\b.*({server})", collected):
+                missing.append((guarantee, server))
+    assert missing == []
+
+
 def test_each_mentioned_path_in_the_tests_folder_exists() -> None:
     patterns = ("*.md", "*.ini", "*.toml", "docs/**/*.rst", "fencedlock/**/*.py", "tests/**/*.py")
     mentions = [

@@ -7,6 +7,7 @@ that a backend cannot run, and marks the cases that mostly repeat other cases as
 from __future__ import annotations
 
 from collections import defaultdict
+from pathlib import Path
 
 import pytest
 
@@ -30,6 +31,14 @@ CAPABILITIES = {
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
     return [] if config.option.markexpr else ['To leave out the slow tests, add -m "not slow".']
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Import only the files with smoke tests for a smoke run, which lacks most other packages."""
+    if config.option.markexpr not in ("smoke", "smoke and not slow"):
+        return None
+    files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
+    return None if any(b"mark.smoke" in file.read_bytes() for file in files) else True
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest applies -m

@@ -28,8 +28,6 @@ from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.smoke
-
 # --- random operations
 
 
