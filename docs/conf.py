@@ -16,6 +16,7 @@ extensions = [
     "sphinx.ext.autodoc",
     "sphinx.ext.doctest",
     "sphinx.ext.napoleon",
+    "myst_parser",
     "sphinx_argparse_cli",
     "from_code",
     "public_api",

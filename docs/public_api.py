@@ -1,4 +1,4 @@
-"""A Sphinx extension that keeps the library's private classes out of the reference."""
+"""A Sphinx extension that orders the reference, and keeps private classes out of it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import re
 from contextlib import suppress
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
+
+from sphinx.addnodes import desc
 
 if TYPE_CHECKING:
     from docutils.nodes import Element, TextElement
@@ -29,6 +31,8 @@ PUBLIC_TYPES = {
 }
 """How signatures show the types that users cannot import. The patterns are applied in order."""
 
+MAIN_METHODS = ("acquire", "release", "within")
+
 
 def show_public_types(
     _app: Sphinx,
@@ -49,7 +53,7 @@ def show_public_types(
 def link_inherited_member(
     app: Sphinx, env: BuildEnvironment, node: pending_xref, text: TextElement
 ) -> Element | None:
-    """Link a name such as ``fencedlock.Lock.within`` to the ``RLock`` method that it inherits."""
+    """Link a name such as ``fencedlock.FairLock.within`` to the inherited ``RLock`` method."""
     target = node["reftarget"]
     found = re.fullmatch(r"(fencedlock(?:\.asyncio)?)\.[A-Z]\w+\.(\w+)", target)
     if node["refdomain"] != "py" or found is None:
@@ -63,8 +67,22 @@ def link_inherited_member(
     return None
 
 
+def put_main_methods_first(_app: Sphinx, _domain: str, kind: str, content: Element) -> None:
+    """Begin each class with :data:`MAIN_METHODS`. autodoc would list inherited methods last."""
+    members = [child for child in content.children if isinstance(child, desc)]
+    if kind != "class" or not members:
+        return
+    start = content.index(members[0])
+    by_name = {member[0]["fullname"].rpartition(".")[2]: member for member in members}
+    for name in reversed(MAIN_METHODS):
+        if name in by_name:
+            content.remove(by_name[name])
+            content.insert(start, by_name[name])
+
+
 def setup(app: Sphinx) -> dict[str, bool]:
     """Called by Sphinx."""
     app.connect("autodoc-process-signature", show_public_types)
+    app.connect("object-description-transform", put_main_methods_first)
     app.connect("missing-reference", link_inherited_member)
     return {"parallel_read_safe": True}
