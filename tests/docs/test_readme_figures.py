@@ -24,10 +24,15 @@ def cell(table: str, row: str, column: str) -> str:
 
 def test_the_times_for_new_names_match_the_benchmarks() -> None:
     cells = [f"{cell('new-names', row, 'Time, µs')} µs" for row in COMPARED]
-    assert f"| Acquire and release, new name | {' | '.join(cells)} |" in readme()
+    assert f"| Acquire and release a new lock | {' | '.join(cells)} |" in readme()
 
 
 def test_the_longest_waits_match_the_benchmarks() -> None:
     column = "Longest wait, 8 processes, ms"
     cells = [f"{cell('overview', f'Redis: {row}', column)} ms" for row in COMPARED]
     assert f"| Longest wait among 8 processes | {' | '.join(cells)} |" in readme()
+
+
+def test_the_rates_match_the_benchmarks() -> None:
+    cells = [cell("overview", f"Redis: {row}", "Per second, 32 processes") for row in COMPARED]
+    assert f"| Acquisitions per second, 32 processes | {' | '.join(cells)} |" in readme()
