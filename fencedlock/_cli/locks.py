@@ -143,9 +143,18 @@ def break_(options: argparse.Namespace) -> int:
         broken = [token for token in meant if client.force_release(options.name, token)]
     if options.json:
         print(json.dumps({"name": options.name, "broken": broken}))
+    else:
+        _print_outcome(info, meant, broken)
+    return int(not broken)
+
+
+def _print_outcome(info: LockInfo, meant: list[int], broken: list[int]) -> None:
+    """Say what ``break`` has done with the tokens that it was meant to release."""
+    if broken == [info.token] and info.owner == KEPT and not info.blockers:
+        print(printable(f"released lock {info.name!r}, which was {why_busy(info)}"))
     elif broken:
         for token in broken:
-            print(f"released lock {options.name!r} from the holder with token {token}")
+            print(f"released lock {info.name!r} from the holder with token {token}")
         for blocker in info.blockers:
             if blocker.token in broken:
                 print(printable(f"ended the transaction of {blocker}"))
@@ -153,10 +162,9 @@ def break_(options: argparse.Namespace) -> int:
         print("A fence rejects its writes once the fence has seen the next holder's token.")
     elif meant:
         tokens = " or ".join(map(str, meant))
-        print(f"nothing was released: lock {options.name!r} is not held with token {tokens}")
+        print(f"nothing was released: lock {info.name!r} is not held with token {tokens}")
     else:
-        print(f"nothing was released: lock {options.name!r} is free")
-    return int(not broken)
+        print(f"nothing was released: lock {info.name!r} is free")
 
 
 def wait(options: argparse.Namespace) -> int:
@@ -215,8 +223,7 @@ def _details(info: LockInfo) -> str:
     lines = [f"{info.name} ({info.kind}): {_state(info)}"]
     for each in info.holders:
         if each.owner == info.owner and holder_has_left(info):
-            lines.append(f"  {why_busy(info)}")
-            lines.append(f"  token {each.token}, expires in {each.remaining:.0f}s")
+            lines += [f"  {why_busy(info)}", f"  token {each.token}"]
             continue
         more = ""
         if each.slots:

@@ -41,10 +41,11 @@ def why_busy(info: LockInfo) -> str:
     if not holder_has_left(info):
         return f"held by {holder}"
     if info.detached:
-        return f"detached by {holder}, and not attached yet"
-    cause = "released it" if info.owner == KEPT else "lost it (lock_delay)"
+        cause = "detached it"
+    else:
+        cause = "released it" if info.owner == KEPT else "lost it (lock_delay)"
     time_left = f" for another {info.remaining:.0f} s" if info.remaining >= 1 else ""
-    return f"kept busy{time_left} after {holder} {cause}"
+    return f"kept{time_left} after {holder} {cause}"
 
 
 def blocked_by(info: LockInfo) -> str:

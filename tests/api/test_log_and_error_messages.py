@@ -171,7 +171,7 @@ def test_a_retry_that_at_least_skips_is_logged(
         job()
     assert job() is None
     (message,) = [message for message in caplog.messages if "skipped" in message]
-    assert f"{name!r} is busy: kept busy" in message
+    assert f"{name!r} is busy: kept" in message
     assert f"after {who(str(client.inspect(name).holder))} released it" in message
     assert str(os.getpid()) in message
 

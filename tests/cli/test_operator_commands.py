@@ -53,7 +53,7 @@ def test_a_lock_can_be_listed_shown_and_broken(
 
 
 @pytest.mark.needs(Feature.KEEP, Feature.DETACH, Feature.LOCK_DELAY)
-@pytest.mark.parametrize("ending", ["released it", "lost it", "not attached yet"])
+@pytest.mark.parametrize("ending", ["released it", "lost it", "detached it"])
 def test_a_process_that_has_left_a_busy_lock_is_not_called_its_holder(
     ending: str,
     backend: LockServer,
@@ -84,3 +84,5 @@ def test_a_process_that_has_left_a_busy_lock_is_not_called_its_holder(
         assert "held" not in description
     main(["ls", name, "--url", backend.url])
     assert "  was " in capsys.readouterr().out
+    assert main(["break", name, "--yes", "--url", backend.url]) == 0
+    assert ("keeps working" in capsys.readouterr().out) == (ending != "released it")

@@ -184,7 +184,7 @@ def _describe(server: Server, timeout_seconds: float) -> list[str]:
     if settings.replicas is None:
         return [product]
     if settings.replicas == 0:
-        return [f"{product} without a replica: no lock can be acquired while this server is down"]
+        return [f"{product} without a replica"]
     return [f"{product} with {settings.replicas} replica{'s' if settings.replicas > 1 else ''}"]
 
 
