@@ -17,7 +17,7 @@ from __future__ import annotations
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from datetime import timedelta
 from typing import NamedTuple, Protocol, TypeVar, cast
 
@@ -41,9 +41,10 @@ from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import CROWD
 from fencedlock._runtime.detaching import detached_by
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import acquire_nested, raise_unless_none, released_nested, renew
+from fencedlock._runtime.holding import acquire_nested, released_nested, renew
 from fencedlock._runtime.loss import raise_if_lost, report_lost
 from fencedlock._runtime.owners import Dropped, HandleOwner, current_owner
+from fencedlock._runtime.releasing import raise_unless_none
 from fencedlock._runtime.scheduler import Collected
 from fencedlock._runtime.thread_driver import acquire, release
 from fencedlock._token import FencingToken
@@ -204,6 +205,10 @@ class Handle:
     def on_lost(self) -> LossCallback | None:
         """The callback that was passed to the lock itself."""
         return self.spec.on_lost
+
+    def lock(self) -> object:
+        """Return the lock, or None if it is gone."""
+        return self._lock()
 
     def bind_callback(
         self, callback: Callable[..., object], hold: Hold
@@ -778,6 +783,15 @@ class HasHandle(Protocol[_Handle_co]):
 def handle_of(lock: HasHandle[_Handle_co]) -> _Handle_co:
     """Return the handle of a lock. The rest of the package has no other way into a lock."""
     return lock._handle  # noqa: SLF001 - this module declares the field
+
+
+def release_together(locks: Iterable[HasHandle[Handle]]) -> None:
+    """Let a server that does not respond delay the coming releases once, not once for each lock."""
+    silent_servers: set[Hashable] = set()
+    for lock in locks:
+        hold = handle_of(lock).hold()
+        if hold is not None and hold.depth == 1:
+            hold.share_silent_servers(silent_servers)
 
 
 def hurry_releases(locks: Iterable[HasHandle[Handle]], deadline: float) -> None:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
 from fencedlock._api.base_lock import BaseLock
-from fencedlock._api.handle import handle_of, hurry_releases
+from fencedlock._api.handle import handle_of, hurry_releases, release_together
 from fencedlock._api.lock_group import (
     AttemptResult,
     LockGroup,
@@ -135,7 +135,7 @@ def _roll_back(levels: list[_Level], deadline: float) -> None:
     held = [each for each in levels if each.is_unchanged()]
     hurry_releases([each.lock for each in held if handle_of(each.lock).depth() == 1], deadline)
     for level in reversed(held):
-        with suppress(LockLostError):  # the loss is the reason why the locks are given back
+        with suppress(LockLostError):  # The caller has done no work under the lock.
             level.leave(None)
         level.watch.take_hold()
 
@@ -153,12 +153,6 @@ def _end_all(pending: list[_T], end: Callable[[_T], object]) -> None:
         if pending:  # Interrupts: finish later.
             _end_all(pending, end)
     raise_first(errors)
-
-
-def _share_one_timeout(locks: list[BlockingLock]) -> None:
-    """Let a server that does not respond delay the coming releases once, not once for each lock."""
-    ending = [lock for lock in locks if handle_of(lock).depth() == 1]
-    hurry_releases(ending, FOR_EVER)
 
 
 class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
@@ -295,7 +289,7 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         Raises:
             FencedLockError: Any error that :meth:`RLock.release` raises.
         """
-        _share_one_timeout(self._group.in_order)
+        release_together(self._group.in_order)
         _end_all(list(self._group.in_order), lambda lock: lock.release())
 
     def __enter__(self) -> tuple[FencingToken, ...]:
@@ -317,7 +311,7 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
         levels = list(map(_Level, self._group.in_order, watches[1:]))
         try:
             holds = [each.watch.hold for each in levels]
-            _share_one_timeout([each.lock for each in levels if each.is_unchanged()])
+            release_together([each.lock for each in levels if each.is_unchanged()])
         finally:
             _end_all(levels, lambda each: each.leave(error))
         watches.clear()

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from fencedlock._api.arguments import checked_count, explaining_arguments
 from fencedlock._api.client import Client
-from fencedlock._api.handle import handle_of
+from fencedlock._api.handle import handle_of, release_together
 from fencedlock._api.ledger import Ledger, Statement
 from fencedlock._api.locks import ObjectOwnedLock
 from fencedlock._api.permits import (
@@ -198,6 +198,8 @@ class BaseSemaphore(Primitive, Generic[_Permit]):
 def _release_all(permits: list[Permit]) -> None:
     """Release these permits. The first error is raised at the end."""
     errors = []
+    if len(permits) > 1:
+        release_together(permits)
     for permit in permits:
         try:
             permit.release()

@@ -27,9 +27,9 @@ from fencedlock._core.failures import add_as_note
 from fencedlock._core.leases import LeaseState
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import raise_unless_none
 from fencedlock._runtime.loss import in_doubt, raise_if_rolled_back
 from fencedlock._runtime.owners import Caller, Dropped, current_owner
+from fencedlock._runtime.releasing import raise_unless_none
 from fencedlock._token import FencingToken
 from fencedlock.errors import FencedLockError, NotOwnedError
 

@@ -27,8 +27,6 @@ from fencedlock.errors import BackendUnavailableError
 
 _T = TypeVar("_T")
 
-RELEASE_ATTEMPTS = 2
-
 
 class _Lane:
     """The threads for one server, so that an unresponsive server does not delay the others.
@@ -131,8 +129,8 @@ class ThreadCalls:
     before it is iterated over. The writers are:
 
     - ``_requests``: the loop adds an entry, and the thread that completes the future removes it.
-    - ``_releases``: the same, but a withdrawal that had to wait for a request is added by the
-      thread of that request.
+    - ``_releases``: the same, but a withdrawal that had to wait for a request, or the retry of a
+      release, is added by the thread of the earlier request.
     - ``_lanes``: whichever of those threads first needs a lane.
     - ``_contenders``: the loop adds entries, and the garbage collector removes them.
     """
@@ -256,7 +254,7 @@ class ThreadCalls:
             if now_seconds() - asked_at >= timeout_seconds:
                 lane.raise_if_unresponsive(asked_at)  # The heartbeat takes over.
             try:
-                response = hold.bound.release(hold, timeout_seconds, RELEASE_ATTEMPTS)
+                response = hold.bound.release(hold, timeout_seconds)
             except BackendUnavailableError:
                 lane.record_failure()
                 raise

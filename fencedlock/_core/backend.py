@@ -80,7 +80,10 @@ class LoopCalls(Protocol):
         timeout_seconds: float,
         on_response: Callable[[ReleaseResponse | BaseException], object],
     ) -> None:
-        """End the hold, and call ``on_response`` with the response or the error, in any thread."""
+        """End the hold, and call ``on_response`` with the response or the error, in any thread.
+
+        ``on_response`` may call this method again, in whichever thread it runs.
+        """
 
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]
@@ -155,16 +158,15 @@ class Backend(ABC):
         shorten it. With ``exact``, the lease restarts now even if it was renewed a moment ago.
         """
 
-    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> list[ReleaseResponse]:
         """Release as many holds from the start of the list as fit into one round trip.
 
-        All holds are on the same server. Return the number of holds that were released.
+        All holds are on the same server. Return one response for each hold that was sent.
 
         Raises:
             BackendError: One of those holds may not have been released.
         """
-        holds[0].bound.release(holds[0], timeout_seconds)
-        return 1
+        return [holds[0].bound.release(holds[0], timeout_seconds)]
 
     def server_of(self, bound: BoundLock) -> Hashable:
         """Identify the server that stores the lock, without I/O.

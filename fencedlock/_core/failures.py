@@ -19,6 +19,7 @@ from fencedlock.errors import (
 )
 
 _Error = TypeVar("_Error", bound=FencedLockError)
+_T = TypeVar("_T")
 
 Reason = Literal[
     "blocked",  # Another session has locked what the request needs. PostgreSQL itself works.
@@ -83,6 +84,16 @@ def add_as_note(failure: FencedLockError, error: BaseException | None) -> bool:
     if isinstance(error, SystemExit) and not error.code and isinstance(failure, LockLostError):
         error.code = str(failure)  # Python prints a text, and exits with status 1.
     return True
+
+
+def raise_first_error(outcomes: list[_T | Exception]) -> list[_T]:
+    """Return the responses to several requests, or raise the first error among them."""
+    responses = []
+    for outcome in outcomes:
+        if isinstance(outcome, Exception):
+            raise outcome
+        responses.append(outcome)
+    return responses
 
 
 def record_attempt(error: FencedLockError, *, sent: bool, asked_at: float | None = None) -> None:

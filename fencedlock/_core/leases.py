@@ -22,6 +22,11 @@ FORKED_REASON = "this process is a forked child, and the lock stays with its par
 HELD_TOO_LONG_REASON = "it was held for longer than max_hold, so its lease was not renewed"
 
 
+def lost_before_release(token: int) -> str:
+    """Return the reason for a loss that is found only after the holder has released the lock."""
+    return f"token {token} may have been lost before its release: {NOT_OURS_REASON}"
+
+
 class LeaseState(IntEnum):
     """The state of a lease, as far as its holder knows."""
 

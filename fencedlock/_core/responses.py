@@ -80,9 +80,21 @@ class NotOurs(NamedTuple):
     was_released: bool = False
     """True if the server has a record that this very hold was released."""
     replayed: bool = False
-    """True if an earlier attempt got no response. That attempt may have ended the hold."""
+    """True if the backend has sent the request more than once, for example after reconnecting."""
 
 
 ClaimResponse: TypeAlias = Grant | Busy | Waiting | Gone
 RenewResponse: TypeAlias = Renewed | NotOurs
 ReleaseResponse: TypeAlias = Released | NotOurs
+
+
+def confirms_release(response: ReleaseResponse, *, is_repeated: bool) -> bool:
+    """Return False if the response to a release means that the lock had been lost.
+
+    ``is_repeated`` is True if another attempt may have ended the hold. Only the server's record of
+    that release shows that it has. What later holders have done shows nothing, because the server
+    may have lost its data (decision 45).
+    """
+    if isinstance(response, Released):
+        return True
+    return response.was_released and (is_repeated or response.replayed)

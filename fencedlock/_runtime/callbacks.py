@@ -63,6 +63,9 @@ class CallbackSource(Protocol):
     def on_lost(self) -> LossCallback | None:
         """The callback that was passed to the lock object."""
 
+    def lock(self) -> object:
+        """Return the lock object, or None if it is gone."""
+
     def bind_callback(
         self, callback: Callable[..., object], hold: Hold
     ) -> Callable[..., object] | None:

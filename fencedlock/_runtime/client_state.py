@@ -1,7 +1,7 @@
 """The state that the threads and tasks of one client share within one process.
 
 The operations on this state are functions in the modules above this one, such as ``acquiring.py``,
-``holding.py`` and ``lifecycle.py``. They read the fields, and change them only through methods.
+``releasing.py`` and ``lifecycle.py``. They read the fields, and change them only through methods.
 """
 
 from __future__ import annotations
@@ -118,8 +118,7 @@ class ClientState:
         self.outage_timeout: float = outage_timeout
         self.silence_seconds: float = max(outage_timeout, MIN_REQUEST_SECONDS)
         """How long a caller waits for a response. It does not apply to the heartbeat."""
-        self.max_release_seconds: float = max(outage_timeout / 2, MIN_REQUEST_SECONDS)
-        """The limit of :meth:`release_seconds`."""
+        self._max_release_seconds = max(outage_timeout / 2, MIN_REQUEST_SECONDS)
         self.callbacks: Callbacks = callbacks
         self.bind_to_new_lock: weakref.WeakMethod[BindCallback] = bind_to_new_lock
         self.takes_over: bool = takes_over
@@ -342,7 +341,7 @@ class ClientState:
 
     def release_seconds(self, lease_seconds: float) -> float:
         """Return the timeout for each of a caller's two attempts to release a lock."""
-        return min(self.request_seconds(lease_seconds), self.max_release_seconds)
+        return min(self.request_seconds(lease_seconds), self._max_release_seconds)
 
     def has_responded_since(self, bound: BoundLock | None, since: float) -> bool:
         """Return True if the server of the lock has responded after this local time."""

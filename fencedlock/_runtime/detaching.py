@@ -11,14 +11,14 @@ from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.ids import text_of
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import (
-    end_here,
-    error_of_response,
-    forget,
-    raise_unless_none,
-    release_lost,
-)
 from fencedlock._runtime.loss import lost_error
+from fencedlock._runtime.releasing import (
+    end_here,
+    forget,
+    read_response,
+    release_lost,
+    send_release,
+)
 from fencedlock.errors import NotOwnedError
 
 _SECRET_BYTES = 32
@@ -36,8 +36,7 @@ def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     raise_if_not_detachable(state, hold)
     try:
         secret = begin_detaching(state, hold, lease_seconds)
-        response = hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2)
-        raise_unless_none(error_of_response(state, hold, response))
+        send_detachment(state, hold)
     except NotOwnedError:
         raise
     except BaseException:  # Interrupts: finish later. Other errors need the same cleanup.
@@ -66,6 +65,25 @@ def begin_detaching(state: ClientState, hold: Hold, lease_seconds: float) -> str
     hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
     forget(state, hold)
     return secret
+
+
+def send_detachment(state: ClientState, hold: Hold) -> None:
+    """Send the release that detaches a hold, and wait for the response.
+
+    Raises:
+        LockLostError: The lock had been lost.
+        BackendError: The server has refused the request, or has not responded.
+    """
+    outcome = send_release(state, hold)
+    assert outcome is not None, "a detached hold always gets its attempts"
+    if isinstance(outcome, BaseException):
+        try:
+            raise outcome
+        finally:
+            del outcome  # avoids a reference cycle through the traceback
+    read_response(state, hold, outcome)
+    if hold.state is _LOST:
+        raise lost_error(hold)
 
 
 def detached_by(secret: str) -> str:

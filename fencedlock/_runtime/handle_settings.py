@@ -33,7 +33,6 @@ class HandleSettings:
         "max_hold_seconds",
         "permit_request",
         "raise_on_release_error",
-        "release_seconds",
         "request_seconds",
         "state",
         "superseded",
@@ -56,7 +55,6 @@ class HandleSettings:
         self.max_hold_seconds: float | None = max_hold_seconds
         self.request_seconds: float = entry.state.request_seconds(lease_seconds)
         """The timeout of a request, calculated in advance."""
-        self.release_seconds: float = min(self.request_seconds, entry.state.max_release_seconds)
         self.fair: bool = fair
         self.permit_request: PermitRequest | None = permit_request
         self.raise_on_release_error: bool = raise_on_release_error

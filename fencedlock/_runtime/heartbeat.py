@@ -22,7 +22,6 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.cleanups import MIN_REQUEST_SECONDS
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import release_collected, release_dropped, release_interrupted
 from fencedlock._runtime.local_queues import inherited_grant
 from fencedlock._runtime.loss import (
     renewal_failed,
@@ -32,6 +31,7 @@ from fencedlock._runtime.loss import (
     report_owner_ended,
 )
 from fencedlock._runtime.owners import Dropped
+from fencedlock._runtime.releasing import release_collected, release_dropped, release_interrupted
 from fencedlock._runtime.scheduler import (
     CONNECTION_CHECK_SECONDS,
     CloseClient,

@@ -22,12 +22,12 @@ from fencedlock._platform.threads import wait_for_starting_threads
 from fencedlock._runtime.callbacks import BindCallback, Callbacks
 from fencedlock._runtime.client_state import ClientState, all_states
 from fencedlock._runtime.heartbeat import Heartbeat
-from fencedlock._runtime.holding import forget, release_later
 from fencedlock._runtime.loss import report_lost
 from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.releasing import forget, release_in_bulk
 from fencedlock._runtime.scheduler import Scheduler
 from fencedlock._runtime.withdrawing import displace
-from fencedlock.errors import ConfigurationError, FencedLockError
+from fencedlock.errors import ConfigurationError
 
 logger: logging.Logger = logging.getLogger("fencedlock")
 
@@ -164,16 +164,7 @@ def _release_holds(state: ClientState, deadline: Deadline) -> None:
             deadline.restart()
     fraction = 1 / (1 + len(by_server))  # a silent server must leave time for the others
     for holds in by_server.values():
-        try:
-            while holds:
-                usual_seconds = state.request_seconds(holds[0].lease_seconds)
-                seconds = min(usual_seconds, fraction * deadline.left())
-                released = state.backend.release_some(holds, seconds)
-                del holds[:released]
-                deadline.restart()
-        except FencedLockError:
-            for hold in holds:
-                release_later(state, hold)  # the heartbeat tries each once more before it ends
+        release_in_bulk(state, holds, deadline, fraction)
 
 
 def _take_away(state: ClientState, hold: Hold) -> bool:

@@ -19,6 +19,7 @@ from fencedlock._core.leases import (
     STEP_DOWN_REASON,
     LeaseEvent,
     LeaseState,
+    lost_before_release,
 )
 from fencedlock._core.responses import Renewed
 from fencedlock._platform.clock import now_seconds
@@ -54,6 +55,15 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
     if hold.state is LeaseState.RELEASED:
         name = hold.bound.name
         raise NotOwnedError(f"cannot release un-acquired lock ({name!r})", lock=name)
+
+
+def is_lost(state: ClientState, hold: Hold) -> bool:
+    """Return True if the lease has ended. Raises NotOwnedError if the hold has been released."""
+    try:
+        raise_if_lost(state, hold)
+    except LockLostError:
+        return True
+    return False
 
 
 def lost_error(hold: Hold) -> LockLostError:
@@ -167,7 +177,7 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
     state.scheduler.discard(hold)
     if state.statistics is not None:
         state.statistics.lost(hold)
-    if reason == NOT_OURS_REASON and hold.unconfirmed is not None:
+    if reason.endswith(NOT_OURS_REASON) and hold.unconfirmed is not None:
         tokens = ", ".join(map(str, _mark_batch_lost(state, hold)))
         details.append(f"it may have had a second holder while these tokens were in use: {tokens}")
     logger.warning("lock %r was lost: %s", hold.bound.name, "; ".join(details))
@@ -194,8 +204,7 @@ def _mark_batch_lost(state: ClientState, last: Hold) -> list[int]:
     tokens = [last.token]
     hold = last.unconfirmed
     while hold is not None:
-        reason = f"token {hold.token} may have been lost before its release: {NOT_OURS_REASON}"
-        _mark_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
+        _mark_lost(state, hold, LeaseEvent.RELEASE_REFUSED, lost_before_release(hold.token))
         tokens.insert(0, hold.token)
         hold = hold.unconfirmed
     return tokens
@@ -274,6 +283,17 @@ def report_safe(state: ClientState, hold: Hold) -> None:
                 what = "its renewals succeed again"
                 state.callback_threads.add("on_safe", hold.bound.name, what, on_safe)
             hold.safety_reported()
+
+
+def lock_for_on_lost(state: ClientState, hold: Hold) -> object:
+    """Return the lock object of a hold if ``on_lost`` would need it, or else None.
+
+    A release that outlasts its caller keeps this object, because the program may drop the lock.
+    """
+    handle: CallbackSource | None = hold.handle()
+    if handle is None or not (handle.on_lost or state.callbacks.on_lost):
+        return None
+    return handle.lock()
 
 
 def _on_lost(state: ClientState, hold: Hold) -> Callable[..., object] | None:

@@ -9,23 +9,24 @@ from typing import Any, NoReturn
 
 from fencedlock._core.claims import KEPT, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseState
-from fencedlock._core.responses import ClaimResponse, ReleaseResponse
+from fencedlock._core.responses import ClaimResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
-from fencedlock._runtime.detaching import begin_detaching, raise_if_not_detachable
+from fencedlock._runtime.detaching import begin_detaching, raise_if_not_detachable, send_detachment
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import (
+from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
+from fencedlock._runtime.loss import lock_for_on_lost
+from fencedlock._runtime.owners import raise_if_no_task
+from fencedlock._runtime.releasing import (
+    Outcome,
     begin_release,
-    error_of_response,
     finish_release,
-    raise_unless_none,
     release_in_background,
     release_lost,
+    send_release_in_loop,
 )
-from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
-from fencedlock._runtime.owners import raise_if_no_task
 from fencedlock._runtime.withdrawing import (
     WITHDRAW_SECONDS,
     give_up,
@@ -37,6 +38,7 @@ from fencedlock.errors import NotOwnedError
 
 # Looking up a member of an enum is slow, and every release needs these.
 _HELD = LeaseState.HELD
+_LOST = LeaseState.LOST
 _RELEASED = LeaseState.RELEASED
 
 
@@ -205,38 +207,33 @@ def release(
             release_in_background(state, hold)
             pending.end(None)
         else:
-            on_response = partial(_finish_release, settings, hold, pending)
-            session.calls.release(hold, state.release_seconds(hold.lease_seconds), on_response)
+            lock = lock_for_on_lost(state, hold)
+            on_end = partial(_finish_release, settings, hold, pending, lock)
+            send_release_in_loop(state, hold, session.calls, on_end)
     except BaseException:  # Interrupts: finish later.
-        hold.state = _RELEASED
+        if hold.state is not _LOST:
+            hold.state = _RELEASED
         state.scheduler.dropped(hold)
         raise
     return pending
 
 
 def _finish_release(
-    settings: HandleSettings,
-    hold: Hold,
-    pending: Release,
-    response: ReleaseResponse | BaseException,
+    settings: HandleSettings, hold: Hold, pending: Release, _kept_alive: object, outcome: Outcome
 ) -> None:
-    error = None
     try:
-        if finish_release(settings.state, hold, response):
-            error = settings.error_of_release(hold)
-    finally:
-        pending.end(error)  # even if a log handler has raised an exception
+        finish_release(settings.state, hold, outcome)
+    finally:  # The task must go on even if a log handler has raised an exception.
+        pending.end(settings.error_of_release(hold) if hold.state is _LOST else None)
 
 
 async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     """Detach a hold, which the server then keeps for ``lease_seconds``. Return its secret."""
     session = session_of(state)
-    seconds = state.request_seconds(hold.lease_seconds)
     raise_if_not_detachable(state, hold)
     try:
         secret = begin_detaching(state, hold, lease_seconds)
-        response = await session.in_thread(hold.bound, hold.bound.release, hold, seconds, 2)
-        raise_unless_none(error_of_response(state, hold, response))
+        await session.in_thread(hold.bound, send_detachment, state, hold)
     except NotOwnedError:
         raise
     except BaseException:  # nobody has received the secret

@@ -13,7 +13,7 @@ from functools import partial
 
 from fencedlock._core.claims import KEPT, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseState
-from fencedlock._core.responses import RELEASED, ClaimResponse, ReleaseResponse
+from fencedlock._core.responses import ClaimResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import wait_without_mutexes
@@ -30,20 +30,19 @@ from fencedlock._runtime.cancellation import (
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_deadlocked
 from fencedlock._runtime.handle_settings import HandleSettings
-from fencedlock._runtime.holding import (
+from fencedlock._runtime.owners import HasClaim, this_thread
+from fencedlock._runtime.releasing import (
     begin_release,
     finish_release,
     forget,
     raise_unless_none,
-    release_in_background,
     release_lost,
+    send_release,
 )
-from fencedlock._runtime.owners import HasClaim, this_thread
 from fencedlock._runtime.withdrawing import displace, give_up
 from fencedlock.errors import (
     AcquireCancelledError,
     BackendUnavailableError,
-    FencedLockError,
     WouldDeadlockError,
 )
 
@@ -59,6 +58,7 @@ them, or may hold a mutex inside a client library.
 
 # Looking up a member of an enum is slow, and every release needs these.
 _HELD = LeaseState.HELD
+_LOST = LeaseState.LOST
 _RELEASED = LeaseState.RELEASED
 
 
@@ -239,11 +239,11 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         if keep_seconds:
             hold.leave_to(KEPT, keep_seconds, now_seconds())
         in_progress[name] = hold
-        if not begin_release(state, hold):
-            return
-        is_lost = finish_release(state, hold, _send_release(settings, hold))
+        if begin_release(state, hold):
+            finish_release(state, hold, send_release(state, hold))
     except BaseException:  # Interrupts: finish later.
-        hold.state = _RELEASED
+        if hold.state is not _LOST:
+            hold.state = _RELEASED
         state.scheduler.dropped(hold)
         raise
     finally:
@@ -251,27 +251,8 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
             in_progress[name] = interrupted
         elif name in in_progress:
             del in_progress[name]
-    if is_lost:
+    if hold.state is _LOST:
         raise_unless_none(settings.error_of_release(hold))
-
-
-def _send_release(settings: HandleSettings, hold: Hold) -> ReleaseResponse | Exception | None:
-    """Send a release. Return its response or its error, or None if there is no time for it."""
-    seconds = settings.release_seconds
-    if hold.lease_seconds != settings.lease_seconds:  # renew(ttl) has changed the lease
-        seconds = settings.state.release_seconds(hold.lease_seconds)
-    deadline = hold.release_deadline
-    try:
-        if deadline is None:
-            return hold.claim.bound.release(hold, seconds, 2)
-        seconds = deadline.left()
-        if not seconds:
-            return None
-        response = hold.claim.bound.release(hold, seconds, 1)
-    except FencedLockError as error:
-        return error
-    deadline.restart()
-    return response
 
 
 def _end_interrupted(state: ClientState, interrupted: HasClaim) -> None:
@@ -290,9 +271,4 @@ def _end_interrupted(state: ClientState, interrupted: HasClaim) -> None:
     claim.close()  # the interrupted release must not pass the lock on any more
     forget(state, hold)
     if not hold.is_settled:
-        try:
-            if hold.bound.release(hold, state.request_seconds(hold.lease_seconds), 2) is RELEASED:
-                hold.settle()
-        except FencedLockError:
-            release_in_background(state, hold)
-            hold.settle()  # the heartbeat may be faster than the interrupted request
+        finish_release(state, hold, send_release(state, hold))

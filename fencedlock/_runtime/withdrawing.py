@@ -10,7 +10,7 @@ from functools import partial
 
 from fencedlock._core.claims import Claim
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.holding import forget, release_unused
+from fencedlock._runtime.releasing import forget, release_later
 from fencedlock.errors import FencedLockError
 
 WITHDRAW_SECONDS = 0.25
@@ -63,7 +63,7 @@ def stop_waiting(state: ClientState, claim: Claim) -> None:
     if claim.queue is not None:
         claim.queue.leave(claim)
     if claim.inherited is not None:
-        release_unused(state, claim.inherited)
+        release_later(state, claim.inherited)
     state.long_waits.ended(claim, "stopped waiting for")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from datetime import timedelta
@@ -10,7 +9,7 @@ from types import TracebackType
 from typing import Any
 
 from fencedlock._api.arguments import FOR_EVER, seconds_to_wait
-from fencedlock._api.handle import handle_of
+from fencedlock._api.handle import handle_of, release_together
 from fencedlock._api.lock_group import (
     AttemptResult,
     HeldBefore,
@@ -151,22 +150,16 @@ class MultiLock(BaseMultiLock[TaskLock]):
         """
         pending = list(self._group.in_order)
         errors: list[FencedLockError] = []
-        is_responding = True
         try:
+            release_together(pending)
             while pending:
-                lock = pending.pop()
                 try:
-                    begun = end(lock)
-                    seconds = handle_of(lock).settings.release_seconds if is_responding else 0
-                    async with asyncio.timeout(seconds):
-                        await begun
+                    await end(pending.pop())
                 except FencedLockError as error:
                     errors.append(error)
-                except TimeoutError:  # the release continues in the background
-                    is_responding = False
         finally:
             for lock in reversed(pending):  # after a cancellation
-                with suppress(FencedLockError):
+                with suppress(FencedLockError):  # A loss still goes to on_lost and to the log.
                     end(lock)
         raise_first(errors)
 

@@ -25,6 +25,7 @@ from fencedlock._runtime import (
     holding,
     lifecycle,
     local_queues,
+    releasing,
     task_driver,
     thread_driver,
     withdrawing,
@@ -154,18 +155,18 @@ def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
     scheduler = client._state.scheduler
     closer = threading.Thread(target=client.close)
     round_has_ended, closer_waits = threading.Event(), threading.Event()
-    send_release = thread_driver._send_release
+    send_release = releasing.send_release
 
-    def send_after_closing_began(settings: Any, hold: claims.Hold) -> Any:
+    def send_after_closing_began(state: Any, hold: claims.Hold) -> Any:
         scheduler.add(hold, 0.0)
         scheduler.clean_up("a marker", lambda _: round_has_ended.set(), lambda: math.inf)
         assert round_has_ended.wait(60)
         closer.start()
         eventually(lambda: closer_waits.is_set() or not closer.is_alive())
-        return send_release(settings, hold)
+        return send_release(state, hold)
 
     monkeypatch.setattr(lifecycle, "time", SimpleNamespace(sleep=lambda _: closer_waits.set()))
-    monkeypatch.setattr(thread_driver, "_send_release", send_after_closing_began)
+    monkeypatch.setattr(thread_driver, "send_release", send_after_closing_began)
     with client.RLock(name):
         pass
     closer.join()

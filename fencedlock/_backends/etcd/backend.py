@@ -21,9 +21,15 @@ from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.checks import checked_namespace
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.responses import ClaimResponse, NotOurs, Renewed, RenewResponse
+from fencedlock._core.responses import (
+    ClaimResponse,
+    NotOurs,
+    ReleaseResponse,
+    Renewed,
+    RenewResponse,
+)
 from fencedlock._platform.clock import now_seconds
-from fencedlock.errors import BackendError, FencedLockError
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -80,7 +86,7 @@ class EtcdBackend(Backend):
         # Each lease takes several round trips. One after another, they could outlast a lease.
         return claim_state_of(target).lease if isinstance(target, Hold) else "waiters"
 
-    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> list[ReleaseResponse]:
         some = holds[:MAX_OPERATIONS]
         if len(some) < MAX_OPERATIONS or any(
             each.successor or len(each.slots) > 1 for each in some
@@ -88,12 +94,22 @@ class EtcdBackend(Backend):
             return super().release_some(holds, timeout_seconds)
         classes = messages()
         # These releases wake no waiters. Their next polls find the locks free.
-        releases = [lock_of(hold).release_request(hold) for hold in some]
+        releases = [
+            lock_of(hold).release_request(hold, *lock_of(hold).write_receipt(hold)) for hold in some
+        ]
         request = classes.TxnRequest(
             success=[classes.RequestOp(request_txn=each) for each in releases]
         )
-        self.connections.call(TXN, request, timeout_seconds)
-        return len(some)
+        try:
+            response, sent = self.connections.call_counted(TXN, request, timeout_seconds)
+        except BackendUnavailableError:
+            raise
+        except BackendError:  # An etcd that is out of space refuses the receipts.
+            return super().release_some(holds, timeout_seconds)
+        return [
+            lock_of(hold).read_release_response(hold, each.response_txn, sent)
+            for hold, each in zip(some, response.responses, strict=True)
+        ]
 
     def lock_names(self, prefix: str) -> Iterator[str]:
         start = locks_prefix(self._namespace, prefix)

@@ -40,6 +40,8 @@ class EtcdClaimState:
     due_since: float = 0.0
     """When a keepalive first found that the claimant should send a request, or 0."""
     is_granted: bool = False
+    was_released: bool = False
+    """True once the server has confirmed the release, whose receipt a later claim may overwrite."""
     changing: Mutex
     """A reentrant mutex, held while the hold is renewed or moved. It exists from the grant on."""
     written_operation: int = 0
@@ -92,6 +94,10 @@ class EtcdClaimState:
         name = names.take()
         self._name = [name]
         self.key = prefix + name
+
+    def record_release(self) -> None:
+        """Record that the server has released the hold. Call it before :meth:`give_name_back`."""
+        self.was_released = True
 
     def give_name_back(self, names: EntryNames) -> None:
         """Let another claim use the name, because the entry is gone. Safe to repeat."""

@@ -281,7 +281,7 @@ class Connections:
         return self.call_counted(method, request, timeout_seconds).response
 
     def call_counted(
-        self, method: Method, request: Message, timeout_seconds: float, *, attempts: int = 1
+        self, method: Method, request: Message, timeout_seconds: float
     ) -> Counted[Message]:
         """Send one request, and return the response and how often the request was sent.
 
@@ -292,7 +292,7 @@ class Connections:
         def attempt(index: int, seconds: float) -> Message:
             return self._call_endpoint(index, method, request, seconds)
 
-        return self._try_all(attempt, timeout_seconds, attempts)
+        return self._try_all(attempt, timeout_seconds)
 
     def read_clock(self, timeout_seconds: float) -> ClockReading | None:
         """Read the clock of the member that responded last. Return None if that is not possible."""
@@ -320,7 +320,7 @@ class Connections:
             term_seconds = self._renewed_seconds(index, request, asked_at + seconds)
             return Renewal(asked_at, term_seconds, kvs[0].create_revision if kvs else 0)
 
-        return self._try_all(attempt, timeout_seconds, 1).response
+        return self._try_all(attempt, timeout_seconds).response
 
     def keys_of(self, lease_id: int, read_key: bytes, timeout_seconds: float) -> frozenset[bytes]:
         """Return the keys that were tied to a lease at some moment during this call.
@@ -337,7 +337,7 @@ class Connections:
             lease = self._call_endpoint(index, LEASE_TIME_TO_LIVE, request, self._rest(give_up_at))
             return frozenset(lease.keys)
 
-        return self._try_all(attempt, timeout_seconds, 1).response
+        return self._try_all(attempt, timeout_seconds).response
 
     def keep_alive_once(self, lease_id: int, timeout_seconds: float) -> bool:
         """Renew a lease that no hold relies on, in one call. Return False if the lease is gone.
@@ -349,7 +349,7 @@ class Connections:
         def attempt(index: int, seconds: float) -> int:
             return self._renewed_seconds(index, request, now_seconds() + seconds)
 
-        return self._try_all(attempt, timeout_seconds, 1).response > 0
+        return self._try_all(attempt, timeout_seconds).response > 0
 
     def _renewed_seconds(self, index: int, request: Message, give_up_at: float) -> int:
         """Send a LeaseKeepAliveRequest, and return the new term. Raises gRPC's errors.
@@ -404,7 +404,7 @@ class Connections:
                 if found is not None:
                     return RangeWithLeases(response, found)
 
-        return self._try_all(attempt, timeout_seconds, 1).response
+        return self._try_all(attempt, timeout_seconds).response
 
     def _leases(
         self,
@@ -491,21 +491,20 @@ class Connections:
             stream.cancel()
 
     def _try_all(
-        self, attempt: Callable[[int, float], _Result], timeout_seconds: float, attempts: int
+        self, attempt: Callable[[int, float], _Result], timeout_seconds: float
     ) -> Counted[_Result]:
         """Return the result of the first attempt that succeeds, and how many requests were sent.
 
         The first attempt goes to the current endpoint, and each failure moves on to the next
-        endpoint. There are as many attempts as endpoints, or ``attempts`` if that is more. An
-        attempt does not count if it failed because of an expired token, a new leader, a fork or an
-        idle connection.
+        endpoint. There are as many attempts as endpoints. An attempt does not count if it failed
+        because of an expired token, a new leader, a fork or an idle connection.
         """
         reset_if_forked()
         if not is_main_thread():
-            return self._try_in_turn(attempt, timeout_seconds, attempts)
+            return self._try_in_turn(attempt, timeout_seconds)
         caller_left = Event()
-        try_in_turn = partial(self._try_in_turn, attempt, timeout_seconds, attempts, caller_left)
-        seconds = max(0.0, timeout_seconds) * attempts + STUCK_SECONDS
+        try_in_turn = partial(self._try_in_turn, attempt, timeout_seconds, caller_left)
+        seconds = max(0.0, timeout_seconds) + STUCK_SECONDS
         try:
             return self._main_thread.call(try_in_turn, seconds)
         finally:
@@ -515,13 +514,12 @@ class Connections:
         self,
         attempt: Callable[[int, float], _Result],
         timeout_seconds: float,
-        attempts: int,
         caller_left: Event | None = None,
     ) -> Counted[_Result]:
         """Do the work of :meth:`_try_all`, in a thread that may use gRPC."""
         began_at = now_seconds()
-        give_up_at = began_at + timeout_seconds * attempts
-        tries = max(attempts, len(self._settings.endpoints))
+        give_up_at = began_at + timeout_seconds
+        tries = len(self._settings.endpoints)
         sent = 0
         gate = self._gate
         while True:
@@ -885,10 +883,10 @@ class ReadyConnections(Connections):
         return tuple(self._client.metadata or ())
 
     def _try_all(
-        self, attempt: Callable[[int, float], _Result], timeout_seconds: float, attempts: int
+        self, attempt: Callable[[int, float], _Result], timeout_seconds: float
     ) -> Counted[_Result]:
         longest = math.inf if self._client.timeout is None else self._client.timeout
-        return super()._try_all(attempt, min(timeout_seconds, longest), attempts)
+        return super()._try_all(attempt, min(timeout_seconds, longest))
 
     def _callable(self, index: int, method: Method) -> Callable[..., Any]:
         if self._client.channel is not self._known_channel:

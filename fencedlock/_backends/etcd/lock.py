@@ -144,15 +144,14 @@ class EtcdLock:
         )
         return request
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
+    def release(self, hold: Hold, timeout_seconds: float) -> ReleaseResponse:
         if hold.successor:
-            return self._leave_to_successor(hold, timeout_seconds, attempts)
+            return self._leave_to_successor(hold, timeout_seconds)
         state = claim_state_of(hold)
-        response, sent = self._send_release(hold, timeout_seconds, attempts)
-        state.give_name_back(self.session.names)
+        response, sent = self._send_release(hold, timeout_seconds)
+        outcome = self.read_release_response(hold, response, sent)
         if not response.succeeded:
-            self.requests.check_format(response.responses[0].response_range.kvs)
-            return _not_ours(hold, response.responses[1].response_range, sent)
+            return outcome
         last = response.responses[-1]
         if last.HasField("response_txn"):
             last = last.response_txn.responses[-1]
@@ -163,9 +162,21 @@ class EtcdLock:
             )
         return RELEASED
 
-    def _send_release(
-        self, hold: Hold, timeout_seconds: float, attempts: int
-    ) -> Counted[TxnResponse]:
+    def read_release_response(
+        self, hold: Hold, response: TxnResponse, sent: int
+    ) -> ReleaseResponse:
+        """Parse the response to :meth:`release_request`, which was sent ``sent`` times."""
+        state = claim_state_of(hold)
+        outcome: ReleaseResponse = RELEASED
+        if not response.succeeded:
+            self.requests.check_format(response.responses[0].response_range.kvs)
+            outcome = _not_ours(hold, response.responses[1].response_range, sent)
+        if not isinstance(outcome, NotOurs) or outcome.was_released:
+            state.record_release()
+        state.give_name_back(self.session.names)
+        return outcome
+
+    def _send_release(self, hold: Hold, timeout_seconds: float) -> Counted[TxnResponse]:
         """Delete the entry. Wake the successor if it is known, and otherwise read the queue."""
         connections = self.session.connections
         read = get(self.keys.queue, self.keys.queue_end)
@@ -173,17 +184,17 @@ class EtcdLock:
         last = read
         if successor is not None and self.session.inbox.needs_message(successor):
             last = self.requests.wake_operation(successor, [read])
-        request = self.release_request(hold, *self._write_receipt(hold), last)
+        request = self.release_request(hold, *self.write_receipt(hold), last)
         try:
-            return connections.call_counted(TXN, request, timeout_seconds, attempts=attempts)
+            return connections.call_counted(TXN, request, timeout_seconds)
         except BackendUnavailableError:
             raise
         except BackendError:  # An etcd that is out of space refuses the receipt and the message.
             request = self.release_request(hold, read)
-        response, sent = connections.call_counted(TXN, request, timeout_seconds, attempts=attempts)
+        response, sent = connections.call_counted(TXN, request, timeout_seconds)
         return Counted(response, 1 + sent)
 
-    def _write_receipt(self, hold: Hold) -> list[Operation]:
+    def write_receipt(self, hold: Hold) -> list[Operation]:
         """Return the operation that records a release, for as long as the hold's lease lasts.
 
         There is none while the hold may have moved to another lease. etcd would refuse the whole
@@ -197,9 +208,7 @@ class EtcdLock:
             put(self.keys.receipt_of(state.granted_entry.key), hold.claim_id.encode(), lease.id)
         ]
 
-    def _leave_to_successor(
-        self, hold: Hold, timeout_seconds: float, attempts: int
-    ) -> ReleaseResponse:
+    def _leave_to_successor(self, hold: Hold, timeout_seconds: float) -> ReleaseResponse:
         """End the hold, but leave its entry to the successor, with a lease that nobody renews."""
         entry = claim_state_of(hold).granted_entry
         give_up_at = now_seconds() + timeout_seconds
@@ -214,10 +223,10 @@ class EtcdLock:
         # If the mark stays, the next holder learns that the hold was abandoned.
         released = []
         if hold.successor == KEPT:
-            released = [delete(self.keys.mark), *self._write_receipt(hold)]
+            released = [delete(self.keys.mark), *self.write_receipt(hold)]
         leave = _write_if_newer(entry, value, lease.ID, *released)
         operations = [get(self.keys.receipt_of(entry.key)), leave, self.requests.read_operation]
-        response, sent = self.requests.transact(operations, give_up_at - now_seconds(), attempts)
+        response, sent = self.requests.transact(operations, give_up_at - now_seconds())
         queue = self.requests.queue_in(response)
         found = queue.find(entry.key)
         if found and found.created_at == entry.created_at and found.value.owner == hold.successor:
@@ -337,7 +346,8 @@ def lock_of(target: Claim | Hold) -> EtcdLock:
 def _not_ours(hold: Hold, receipt: RangeResponse, sent: int) -> NotOurs:
     """Return the response to a release that has not found the hold."""
     released_by = [kv.value.decode(errors="replace") for kv in receipt.kvs]
-    return NotOurs(was_released=hold.claim_id in released_by, replayed=sent > 1)
+    was_released = hold.claim_id in released_by or claim_state_of(hold).was_released
+    return NotOurs(was_released=was_released, replayed=sent > 1)
 
 
 def _later_value(holder: Entry, operations: int) -> EntryValue:

@@ -50,14 +50,14 @@ class QueueRequests:
                 raise newer_format(where, kv.value.decode(errors="replace"))
 
     def transact(
-        self, operations: Iterable[Operation], timeout_seconds: float, attempts: int = 1
+        self, operations: Iterable[Operation], timeout_seconds: float
     ) -> Counted[TxnResponse]:
         """Run these operations in one transaction, or none of them if the format is a newer one."""
         request = messages().TxnRequest(
             compare=[self.has_our_format], success=operations, failure=[self.read_operation]
         )
         counted: Counted[TxnResponse] = self.session.connections.call_counted(
-            TXN, request, timeout_seconds, attempts=attempts
+            TXN, request, timeout_seconds
         )
         if not counted.response.succeeded:
             self.check_format(counted.response.responses[0].response_range.kvs)

@@ -21,13 +21,7 @@ from fencedlock._platform.clock import now_seconds
 
 
 class Session:
-    """One client, as other clients need to know it when they end one of its holds.
-
-    The session is the :class:`~fencedlock._core.claims.BackendState` of all claims of the client.
-    A backend with a server needs an object for each claim instead, to track lost responses.
-    """
-
-    unanswered: bool = False
+    """One client, as other clients need to know it when they end one of its holds."""
 
     def __init__(self, lock_delay_seconds: float, *, per_worker: bool) -> None:
         self.per_worker: bool = per_worker
@@ -44,9 +38,25 @@ class Session:
         self._verify_holds()
 
 
+class ClaimState:
+    """Implements :class:`~fencedlock._core.claims.BackendState`."""
+
+    unanswered: bool = False
+    """Always False here. A backend with a server uses it to track lost responses."""
+    was_released: bool = False
+    """The record of the release, which the heartbeat repeats if the caller was interrupted."""
+
+    def __init__(self, session: Session) -> None:
+        self.session: Session = session
+
+    def record_release(self) -> None:
+        """Record that a release has found the hold, and is about to end it."""
+        self.was_released = True
+
+
 def _session_of(claim: Claim) -> Session:
-    session: Session = claim.backend_state
-    return session
+    state: ClaimState = claim.backend_state
+    return state.session
 
 
 def _lock_delay_of(claim: Claim) -> float:
@@ -69,8 +79,8 @@ class MemoryLock:
     def _stored(self) -> StoredLock:
         return self._store.lock(self.name)
 
-    def begin(self) -> Session:
-        return self._session
+    def begin(self) -> ClaimState:
+        return ClaimState(self._session)
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         if not self._session.per_worker:
@@ -90,10 +100,11 @@ class MemoryLock:
             return Renewed(math.inf)
         return Renewed(now_seconds() + hold.lease_seconds)
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
+    def release(self, hold: Hold, timeout_seconds: float) -> ReleaseResponse:
         stored = self._stored
-        if not stored.release(hold):
-            return NotOurs()
+        state: ClaimState = hold.claim.backend_state
+        if not stored.release(hold, state.record_release):
+            return NotOurs(was_released=state.was_released)
         if stored.queue:
             self._hand_off()
         return RELEASED

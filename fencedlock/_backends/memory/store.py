@@ -179,11 +179,16 @@ class StoredLock:
             grant.depth = update.depth
             grant.lease_seconds = update.lease_seconds
 
-    def release(self, hold: Hold) -> bool:
-        """End a hold, or leave it to its successor. Return False if it had already ended."""
+    def release(self, hold: Hold, record: Callable[[], object]) -> bool:
+        """End a hold, or leave it to its successor. Return False if it had already ended.
+
+        Interrupts: finish later. ``record`` is called first, so that a repeated call finds either
+        the hold or the record.
+        """
         with _mutex:
             if hold.claim_id not in self.grants:
                 return False
+            record()
             if not hold.successor:
                 self._end(hold.claim_id, abandoned=False)
                 return True

@@ -27,6 +27,7 @@ from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.failures import raise_first_error
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse, RenewResponse
 from fencedlock._platform.clock import Deadline
 from fencedlock.errors import BackendError
@@ -94,7 +95,7 @@ class PostgreSQLBackend(Backend):
         responses = self._ask(holds, make, read, timeout_seconds, is_urgent=True, latest=latest)
         return responses if exact else _for_heartbeat(responses)
 
-    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> list[ReleaseResponse]:
         chunk = holds[:CHUNK]
         # They share a transaction, which must not both notify and wait for the disk.
         is_durable = any(_bound(hold).needs_durable_release(hold) for hold in chunk)
@@ -105,11 +106,7 @@ class PostgreSQLBackend(Backend):
         def read(hold: Hold, value: str, reply: Reply) -> ReleaseResponse:
             return _bound(hold).read_release_response(hold, value, reply, is_durable=is_durable)
 
-        responses = self._ask(chunk, make, read, timeout_seconds)
-        for response in responses:
-            if isinstance(response, Exception):
-                raise response
-        return len(responses)
+        return raise_first_error(self._ask(chunk, make, read, timeout_seconds))
 
     def _ask(
         self,

@@ -277,13 +277,13 @@ class PostgreSQLLock:
 
     # --- releasing
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
+    def release(self, hold: Hold, timeout_seconds: float) -> ReleaseResponse:
         is_durable = self.needs_durable_release(hold)
         request = partial(self.release_sql, hold, is_durable=is_durable)
         # A caller whose acquisition has timed out leaves a slow release to the heartbeat.
         start_by = math.inf if hold.release_deadline is None else now_seconds()
         try:
-            reply = self._server.ask(request, timeout_seconds, attempts, start_by=start_by)
+            reply = self._server.ask(request, timeout_seconds, start_by=start_by)
         except BackendError as error:
             # Only detach() passes its error on to the caller.
             if hold.is_detached or not has_reason(error, "blocked"):

@@ -138,7 +138,8 @@ class RedisLoopCalls:
         def on_reply(reply: LineReply, sent: int) -> None:
             on_response(response_to_release(reply, sent))
 
-        self._begin(partial(_lock_of(hold).pack_release, hold), timeout_seconds, on_reply)
+        make = partial(_lock_of(hold).pack_release, hold)
+        self._begin(make, timeout_seconds, on_reply, closes_if_silent=True)
 
     def withdraw(
         self, claim: Claim, timeout_seconds: float, on_end: Callable[[bool], object]
@@ -174,13 +175,27 @@ class RedisLoopCalls:
             raise self._server.refused(reply)
         return reply, sent
 
-    def _begin(self, make: Callable[[], bytes], timeout_seconds: float, on_reply: OnReply) -> None:
-        """Call a script without waiting. ``on_reply`` receives the reply."""
+    def _begin(
+        self,
+        make: Callable[[], bytes],
+        timeout_seconds: float,
+        on_reply: OnReply,
+        *,
+        closes_if_silent: bool = False,
+    ) -> None:
+        """Call a script without waiting. For the arguments, see :class:`Request`."""
 
         def reply_to(reply: LineReply, sent: int) -> None:
             on_reply(self._server.refused(reply) if isinstance(reply, Exception) else reply, sent)
 
-        self._pipe.ask(Request(make, now_seconds(), timeout_seconds, on_reply=reply_to))
+        request = Request(
+            make,
+            now_seconds(),
+            timeout_seconds,
+            on_reply=reply_to,
+            closes_if_silent=closes_if_silent,
+        )
+        self._pipe.ask(request)
 
 
 def _lock_of(target: Claim | Hold) -> RedisLock:

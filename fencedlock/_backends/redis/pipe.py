@@ -64,6 +64,7 @@ class Request:
 
     __slots__ = (
         "asked_at",
+        "closes_if_silent",
         "future",
         "give_up_at",
         "make",
@@ -80,12 +81,15 @@ class Request:
         *,
         on_reply: OnReply | None = None,
         future: asyncio.Future[tuple[LineReply, int]] | None = None,
+        closes_if_silent: bool = False,
     ) -> None:
         self.make: Callable[[], bytes] = make
         self.asked_at: float = asked_at
         self.give_up_at: float = asked_at + seconds
         self.on_reply: OnReply | None = on_reply
         self.future: asyncio.Future[tuple[LineReply, int]] | None = future
+        self.closes_if_silent: bool = closes_if_silent
+        """True if a timeout also closes a silent connection, so that a retry gets a new one."""
         self.sent: int = 0
         self.with_text: bool = False
         """True if the server has not loaded the script, so that the script's text must be sent."""
@@ -398,8 +402,7 @@ class Pipe:
     @staticmethod
     def _fail(requests: deque[Request], error: BaseException) -> None:
         """Deliver this error to the requests, and remove them from the queue."""
-        while requests:
-            request = requests[0]
+        for request in list(requests):  # A recipient may add its retry to the queue.
             if isinstance(error, BackendUnavailableError):
                 # Each request gets its own copy, because its caller modifies the error.
                 own = copy.copy(error)
@@ -442,6 +445,9 @@ class Pipe:
             else:
                 next_at = min(next_at, request.give_up_at)
         timeout_error = TimeoutError("timed out")
+        if True in [each.closes_if_silent and self._was_silent_during(each) for each in late]:
+            next_at = now
+            self._cut(self._wire, timeout_error)
         if late:
             self._backlog = deque(each for each in self._backlog if each.give_up_at > now)
             self._fail(late, self._connections.refusal(timeout_error))
@@ -451,3 +457,7 @@ class Pipe:
             self._cut(self._wire, timeout_error)
         if next_at < self._timer_at and self.busy:
             self._wake_by(next_at, now)
+
+    def _was_silent_during(self, request: Request) -> bool:
+        """Return False if the connection was opened only shortly before the request timed out."""
+        return self._alive_at < (request.asked_at + request.give_up_at) / 2

@@ -47,7 +47,8 @@ def helpers() -> Helpers:
 
 @pytest.fixture
 def connections(wire: EtcdProxy) -> Iterator[Connections]:
-    with closing(Connections(Settings((f"127.0.0.1:{wire.port}",)))) as opened:
+    endpoint = f"127.0.0.1:{wire.port}"  # Listing it twice gives each call a second attempt.
+    with closing(Connections(Settings((endpoint, endpoint)))) as opened:
         yield opened
 
 
@@ -66,7 +67,7 @@ def interrupt_a_lost_request(wire: EtcdProxy, connections: Connections) -> None:
     previous = signal.signal(signal.SIGINT, time_limit)
     try:
         with pytest.raises(TimeLimit):
-            connections.call_counted(STATUS, STATUS.request(), 600, attempts=2)
+            connections.call_counted(STATUS, STATUS.request(), 600)
     finally:
         signal.signal(signal.SIGINT, previous)
 

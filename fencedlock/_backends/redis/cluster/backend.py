@@ -22,6 +22,7 @@ from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import (
     ClaimResponse,
+    ReleaseResponse,
     RenewResponse,
 )
 from fencedlock._core.retries import MIN_REQUEST_SECONDS
@@ -145,7 +146,7 @@ class ClusterBackend(Backend):
         _bound(hold).bind_to(node)
         return with_asking(node).renew([hold], timeout_seconds)[0]
 
-    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> int:
+    def release_some(self, holds: Sequence[Hold], timeout_seconds: float) -> list[ReleaseResponse]:
         node = self._topology.master_of(_bound(holds[0]).slot)
         some = holds[:CHUNK]
         for hold in some:

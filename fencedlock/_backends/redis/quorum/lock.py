@@ -29,6 +29,7 @@ from fencedlock._backends.redis.lock import RedisLock
 from fencedlock._backends.redis.quorum.calls import (
     MIN_GRACE_SECONDS,
     ask_all,
+    finish,
     is_decided,
     majority_responded,
     no_majority_error,
@@ -56,6 +57,7 @@ from fencedlock._core.responses import (
     NotOurs,
     ReleaseResponse,
     Waiting,
+    confirms_release,
 )
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Mutex
@@ -408,32 +410,29 @@ class QuorumLock:
 
     # --- the end of claims
 
-    def _end(
-        self, claim: Claim, hold: Hold | None, timeout_seconds: float, attempts: int = 1
-    ) -> list[object]:
+    def _end(self, claim: Claim, hold: Hold | None, timeout_seconds: float) -> list[object]:
         """End a claim on all servers: release it where it has a hold, and withdraw it elsewhere.
 
         Return the results, with None for a server that had no hold to release. For a server that is
-        unavailable, the withdrawal is postponed until it is back.
+        unavailable, the work is postponed until it is back.
         """
         ballot = self.ensure_ballot(claim)
         with self._mutex:
             ballot.end()
 
         def end(index: int) -> Steps[ReleaseResponse | None]:
-            lock = self._locks[index]
-            vote = ballot.votes[index]
+            end_at = partial(self._end_at, self._locks[index], ballot.votes[index], hold)
+
+            def repeat(seconds: float) -> None:
+                if hold is not None:
+                    hold.sending_release()
+                finish(end_at(seconds))
+
             try:
-                response = yield from self._end_at(lock, vote, hold, timeout_seconds, attempts)
-                if vote.earlier:
-                    yield None
-                    self._withdraw_earlier(vote, lock, timeout_seconds)
+                return (yield from end_at(timeout_seconds))
             except BackendUnavailableError:
-                for left in (*vote.earlier, vote.claim):
-                    if left.may_exist:
-                        self._nodes[index].withdraw_later(left)
+                self._nodes[index].withdraw_later(claim, repeat)
                 raise
-            return response
 
         def is_enough(results: Sequence[object]) -> bool:
             if hold is None:
@@ -441,60 +440,61 @@ class QuorumLock:
             return is_decided(results, results.count(RELEASED), ballot.majority)
 
         calls = [
-            end(index) if vote.may_exist() else None for index, vote in enumerate(ballot.votes)
+            end(index) if vote.may_exist() or vote.release_response else None
+            for index, vote in enumerate(ballot.votes)
         ]
         # A skipped server counts as a response but frees nothing, so wait longer for the others.
         grace_seconds = STRAGGLER_SECONDS if None in calls else MIN_GRACE_SECONDS
         return ask_all(self._nodes, calls, timeout_seconds, is_enough, grace_seconds=grace_seconds)
 
     def _end_at(
-        self,
-        lock: LockAtServer,
-        vote: Vote,
-        hold: Hold | None,
-        timeout_seconds: float,
-        attempts: int,
+        self, lock: LockAtServer, vote: Vote, hold: Hold | None, timeout_seconds: float
     ) -> Steps[ReleaseResponse | None]:
-        """Release the hold on one server. Whatever else remains goes to ``vote.earlier``."""
+        """Release the hold on one server, and withdraw whatever else remains. Safe to repeat."""
         if vote.is_lost and not (vote.claim.backend_state.unanswered or vote.is_requesting):
-            return NotOurs()  # A release would hide that the hold was abandoned.
-        response: ReleaseResponse | None = None
-        at_server = None if hold is None else self.hold_at(hold, vote)
-        if at_server is not None:
-            claim = at_server.claim
-            counts = vote.counts
-            was_lifted = vote.lifts_to > 0
-            was_requesting = vote.is_requesting
-            response = yield from lock.end(at_server, timeout_seconds, attempts)
-            if isinstance(response, NotOurs) and response.replayed and response.was_released:
-                response = RELEASED  # An earlier copy of the request released it.
-            if response is RELEASED and not was_requesting:
-                claim.released()
-            else:
-                claim.sending(now_seconds())
-            if isinstance(response, NotOurs) and was_lifted:
-                # The hold was not lost. It has a new token by now, and must be withdrawn.
-                response = None
-            elif response is RELEASED and not counts:
-                response = None  # The server may have been won after a forced release.
-        with self._mutex:
-            if vote.claim.may_exist:
-                vote.begin_anew()
-            else:
-                vote.claim.forget_grant()
-        return response
+            with self._mutex:
+                vote.record_release(NotOurs())  # A release would hide that the hold was abandoned.
+        else:
+            if hold is not None:
+                yield from self._release_at(lock, vote, hold, timeout_seconds)
+            with self._mutex:
+                if vote.claim.may_exist:
+                    vote.begin_anew()
+                else:
+                    vote.claim.forget_grant()
+        if vote.earlier:
+            yield None
+            self._withdraw_earlier(vote, lock, timeout_seconds)
+        return vote.release_response
 
-    def release(self, hold: Hold, timeout_seconds: float, attempts: int = 1) -> ReleaseResponse:
-        results = self._end(hold.claim, hold, timeout_seconds, attempts)
+    def _release_at(
+        self, lock: LockAtServer, vote: Vote, hold: Hold, timeout_seconds: float
+    ) -> Steps[None]:
+        """Release the hold on one server if it has a grant, and record the response in the vote."""
+        at_server = self.hold_at(hold, vote)
+        if at_server is None:
+            return
+        counts = vote.counts
+        was_lifted = vote.lifts_to > 0
+        was_requesting = vote.is_requesting
+        response = yield from lock.end(at_server, timeout_seconds)
+        is_released = confirms_release(response, is_repeated=hold.releases_sent > 1)
+        with self._mutex:
+            if is_released and counts:  # Otherwise it may have been won after a forced release.
+                vote.record_release(RELEASED)
+            elif not is_released and not was_lifted:  # Otherwise the hold has a new token by now.
+                vote.record_release(NotOurs())
+        if is_released and not was_requesting:
+            at_server.claim.released()
+        else:
+            at_server.claim.sending(now_seconds())
+
+    def release(self, hold: Hold, timeout_seconds: float) -> ReleaseResponse:
+        results = self._end(hold.claim, hold, timeout_seconds)
         raise_if_no_majority(self._nodes, results)
         # If one server does not know the hold, only a majority can show that it was not lost.
-        lost = [result for result in results if isinstance(result, NotOurs)]
-        if not lost or results.count(RELEASED) >= self.ensure_ballot(hold.claim).majority:
-            return RELEASED
-        return NotOurs(
-            was_released=False not in [response.was_released for response in lost],
-            replayed=True in [response.replayed for response in lost],
-        )
+        is_confirmed = results.count(RELEASED) >= self.ensure_ballot(hold.claim).majority
+        return RELEASED if is_confirmed or NotOurs() not in results else NotOurs()
 
     def withdraw(self, claim: Claim, timeout_seconds: float) -> None:
         raise_if_no_majority(self._nodes, self._end(claim, None, timeout_seconds))

@@ -17,10 +17,12 @@ from typing import NamedTuple
 
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.responses import (
+    RELEASED,
     Busy,
     ClaimResponse,
     Gone,
     Grant,
+    ReleaseResponse,
     Renewed,
     RenewResponse,
     Waiting,
@@ -78,6 +80,8 @@ class Vote:
     """The delay that :meth:`back_off` returned last."""
     rests_until: float = 0.0
     """The local time until which a waiting claim leaves the server to the holder."""
+    release_response: ReleaseResponse | None = None
+    """The server's response to the release. A repeated release uses it again."""
 
     def __init__(self, ballot: Ballot, whole: Claim, lock: BoundLock, id_parts: IdParts) -> None:
         self.ballot: weakref.ref[Ballot] = weakref.ref(ballot)
@@ -237,6 +241,11 @@ class Vote:
         """Record that the whole claim is over."""
         self.claim.close()
         self.ended = True
+
+    def record_release(self, response: ReleaseResponse) -> None:
+        """Record the response to a release, unless an earlier response has confirmed it."""
+        if self.release_response is not RELEASED:
+            self.release_response = response
 
 
 class Standing(Enum):

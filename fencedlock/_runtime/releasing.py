@@ -1,0 +1,325 @@
+"""The rule for a release: how many attempts it gets, and what each response means.
+
+Every hold that ends with a release goes through this module, whoever sends the request: a thread, a
+task, ``detach()``, a client that is being closed, or the heartbeat. See decision 45.
+
+1. A caller makes up to :data:`ATTEMPTS` attempts. :func:`send_release` blocks for them, and
+   :func:`send_release_in_loop` does not.
+2. If the server does not know the hold, and has no record that an earlier attempt released it, the
+   lock was lost. :func:`read_response` reports the loss, and the caller raises an error.
+3. If no attempt gets a response, the caller only logs a warning. The heartbeat retries the release
+   until the lease expires, and reports a loss in the same way. See :func:`release_later`.
+
+``loss.py`` handles holds that end without a release.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import TypeAlias
+
+from fencedlock._core.backend import LoopCalls
+from fencedlock._core.claims import Hold
+from fencedlock._core.failures import is_final
+from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState, lost_before_release
+from fencedlock._core.responses import ReleaseResponse, confirms_release
+from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.loss import is_lost, lock_for_on_lost, report_lost, report_safe
+from fencedlock._runtime.owners import TaskOwner
+from fencedlock.errors import BackendUnavailableError, FencedLockError, LockLostError
+
+logger: logging.Logger = logging.getLogger("fencedlock")
+
+ATTEMPTS = 2
+"""How many attempts a caller makes. After a failover, only the second has a working connection."""
+
+Outcome: TypeAlias = ReleaseResponse | BaseException | None
+"""The response to a caller's last attempt, or its error. None if the caller made no attempt."""
+
+
+# --- before the request
+
+
+def begin_release(state: ClientState, hold: Hold) -> bool:
+    """End a hold in this process. Return True if the caller has to send the release."""
+    if not end_here(state, hold):
+        return False  # a signal handler or a thread that closes the client is releasing it
+    if state.queues.pass_on(hold):
+        state.scheduler.discard(hold)
+        return False
+    return True
+
+
+def end_here(state: ClientState, hold: Hold) -> bool:
+    """End a hold in this process, but not on the server. Return False if another thread has."""
+    is_first = hold.take_from_owner()
+    owner = hold.claim.owner
+    if type(owner) is TaskOwner:
+        owner.forget(hold)
+    if is_first and state.statistics is not None:
+        state.statistics.released(hold)
+    return is_first
+
+
+def forget(state: ClientState, hold: Hold) -> None:
+    """Remove every trace of a hold from this process, however it has ended. Safe to repeat."""
+    if hold.is_with_owner():
+        end_here(state, hold)
+    hold.happened(LeaseEvent.RELEASED)
+    state.scheduler.discard(hold)
+    if hold.reported_at_risk:
+        report_safe(state, hold)
+
+
+def release_lost(state: ClientState, hold: Hold) -> bool:
+    """If the lease has ended, forget the hold and return True. No I/O.
+
+    Raises:
+        NotOwnedError: The hold has already been released.
+    """
+    if not is_lost(state, hold):
+        return False
+    forget(state, hold)
+    if hold.claim.backend_state.unanswered:  # an old request may still be in flight
+        release_later(state, hold)
+    elif now_seconds() < hold.lasts_until or hold.reason != NOT_OURS_REASON:
+        # The server may have missed a request to shorten the lease, or may have executed renewals
+        # whose responses were lost.
+        _clean_up(state, hold, partial(hold.bound.force_release, hold.server_token))
+    return True
+
+
+# --- the caller's attempts
+
+
+def send_release(state: ClientState, hold: Hold) -> Outcome:
+    """Make the attempts in the calling thread, and return their outcome."""
+    attempts = 0
+    seconds = _begin_attempt(state, hold)
+    while seconds:
+        attempts += 1
+        try:
+            return hold.claim.bound.release(hold, seconds)
+        except FencedLockError as error:
+            seconds = _begin_retry(state, hold, error, attempts)
+            if not seconds:
+                return error
+    return None
+
+
+def send_release_in_loop(
+    state: ClientState, hold: Hold, calls: LoopCalls, on_end: Callable[[Outcome], object]
+) -> None:
+    """Begin the attempts without blocking. Any thread may call ``on_end`` with their outcome."""
+    seconds = _begin_attempt(state, hold)
+    if seconds:
+        calls.release(hold, seconds, partial(_retry_or_end, state, hold, calls, on_end, 1))
+    else:
+        on_end(None)
+
+
+def _retry_or_end(
+    state: ClientState,
+    hold: Hold,
+    calls: LoopCalls,
+    on_end: Callable[[Outcome], object],
+    attempts: int,
+    outcome: Outcome,
+) -> None:
+    seconds = _begin_retry(state, hold, outcome, attempts)
+    if seconds:
+        then = partial(_retry_or_end, state, hold, calls, on_end, attempts + 1)
+        calls.release(hold, seconds, then)
+    else:
+        on_end(outcome)
+
+
+def _begin_attempt(state: ClientState, hold: Hold) -> float:
+    """Count an attempt and return its timeout, or return 0 if the caller must not wait for it."""
+    seconds = _attempt_seconds(state, hold)
+    if seconds:
+        hold.sending_release()
+    return seconds
+
+
+def _attempt_seconds(state: ClientState, hold: Hold) -> float:
+    if hold.is_detached:  # A failure costs the lock, so outage_timeout does not apply.
+        return state.request_seconds(hold.lease_seconds)
+    if hold.silent_servers and _server_of(state, hold) in hold.silent_servers:
+        return 0.0
+    if hold.release_deadline is not None:
+        return hold.release_deadline.left()
+    return state.release_seconds(hold.lease_seconds)
+
+
+def _begin_retry(state: ClientState, hold: Hold, outcome: Outcome, attempts: int) -> float:
+    """Like :func:`_begin_attempt`, after this many attempts. Only silence is worth a retry."""
+    if not isinstance(outcome, BackendUnavailableError):
+        return 0.0
+    if attempts < ATTEMPTS and not is_final(outcome):
+        return _begin_attempt(state, hold)
+    if hold.silent_servers is not None:
+        hold.found_silent(_server_of(state, hold))
+    return 0.0
+
+
+def _server_of(state: ClientState, hold: Hold) -> Hashable:
+    """Identify the server of a hold among the servers of all clients."""
+    return state.client_id, state.backend.server_of(hold.bound)
+
+
+# --- the outcome
+
+
+def finish_release(state: ClientState, hold: Hold, outcome: Outcome) -> None:
+    """Record the outcome of a caller's attempts. Without a response, the heartbeat takes over.
+
+    If the hold is LOST afterwards, the caller has to raise an error.
+    """
+    if outcome is None or isinstance(outcome, BaseException):
+        release_in_background(state, hold)
+        if isinstance(outcome, FencedLockError) and not hold.is_settled:
+            text = "the release of lock %r was not confirmed; retrying until its lease expires: %s"
+            logger.warning(text, hold.bound.name, outcome)
+        return
+    if not hold.is_settled:  # A signal handler may have completed the release.
+        read_response(state, hold, outcome)
+    # This comes after the request, because a thread that closes the client waits for it.
+    state.scheduler.discard(hold)
+    if hold.release_deadline is not None:
+        hold.release_deadline.restart()
+    if hold.reported_at_risk:
+        report_safe(state, hold)
+
+
+def read_response(
+    state: ClientState, hold: Hold, response: ReleaseResponse, reason: str = NOT_OURS_REASON
+) -> None:
+    """Record the response to a release, and report the loss of the lock if it shows one."""
+    if not confirms_release(response, is_repeated=hold.releases_sent > 1):
+        report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
+    hold.settle()
+
+
+def _read_late_response(state: ClientState, hold: Hold, response: ReleaseResponse) -> None:
+    """Like :func:`read_response`, for a release whose holder is not waiting for the response.
+
+    The lease is not renewed any more. Once it has expired, the server would not know even a hold
+    that was valid until the end of the holder's work, so the response shows nothing.
+    """
+    if now_seconds() < hold.deadline:
+        read_response(state, hold, response, lost_before_release(hold.token))
+
+
+def raise_unless_none(error: LockLostError | None) -> None:
+    """Raise the error, if there is one."""
+    try:
+        if error is not None:
+            raise error
+    finally:
+        del error  # avoids a reference cycle through the traceback
+
+
+# --- releases by the heartbeat
+
+
+def release_in_background(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat complete a release, or undo a detachment, that was cut short."""
+    forget(state, hold)
+    if hold.is_detached:
+        # In a batch, the server knows the hold by the first token until it has been detached.
+        for token in sorted({hold.server_token, hold.token}):
+            _clean_up(state, hold, partial(hold.bound.force_release, token))
+        logger.warning("lock %r could not be detached, and is being released", hold.bound.name)
+    elif not hold.is_settled:
+        release_later(state, hold)
+
+
+def release_later(state: ClientState, hold: Hold) -> None:
+    """Have the heartbeat send the release of a hold that has ended in this process."""
+    _clean_up(state, hold, partial(_retry, state, hold, lock_for_on_lost(state, hold)))
+
+
+def _retry(state: ClientState, hold: Hold, _kept_alive: object, timeout_seconds: float) -> None:
+    hold.sending_release()
+    _read_late_response(state, hold, hold.bound.release(hold, timeout_seconds))
+
+
+def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
+    """Have the heartbeat retry an action that ends the hold, for as long as the hold may exist."""
+    expires_at = state.expires_at(hold)
+    state.scheduler.clean_up(
+        f"the release of lock {hold.bound.name!r}",
+        action,
+        lambda: max(expires_at(), hold.lasts_until, hold.closed_until),
+        hold.bound,
+    )
+
+
+def release_in_bulk(
+    state: ClientState, holds: list[Hold], deadline: Deadline, fraction: float
+) -> None:
+    """Release the holds that a closing client has on one server, many in each request.
+
+    A request may take ``fraction`` of the time until the deadline, and a response restarts the
+    deadline. After an error, the heartbeat makes the second attempts before it ends.
+    """
+    for hold in holds:
+        hold.sending_release()
+    try:
+        while holds:
+            usual_seconds = state.request_seconds(holds[0].lease_seconds)
+            seconds = min(usual_seconds, fraction * deadline.left())
+            responses = state.backend.release_some(holds, seconds)
+            for hold, response in zip(holds, responses, strict=False):
+                _read_late_response(state, hold, response)
+            holds = holds[len(responses) :]
+            deadline.restart()
+    except FencedLockError:
+        for hold in holds:
+            release_later(state, hold)
+
+
+# --- holds that their owner has left behind
+
+
+def release_dropped(state: ClientState, hold: Hold) -> None:
+    """Release one level on behalf of a ``with`` statement whose ``__exit__`` never ran."""
+    if not hold.is_with_owner():
+        first = hold.replaces or hold
+        hold = next((each for each in state.scheduler.holds() if each.replaces is first), hold)
+    if hold.state is LeaseState.RELEASED or not hold.is_with_owner():
+        return
+    if hold.state is LeaseState.LOST and hold.depth == 1:
+        release_lost(state, hold)  # or else the owner could never acquire the lock again
+        return
+    text = "a 'with' statement has ended without releasing lock %r, so it is being released now"
+    logger.warning(text, hold.bound.name)
+    hold.drop_level()
+    if hold.is_active():
+        state.scheduler.sync_soon(hold)
+    elif hold.state is not LeaseState.LOST:
+        release_in_background(state, hold)
+
+
+def release_interrupted(state: ClientState, hold: Hold) -> None:
+    """Release a hold that a call has left behind when it ended with an exception."""
+    is_unreleased = hold.is_with_owner()
+    release_in_background(state, hold)
+    if is_unreleased:
+        logger.warning("lock %r is being released, because a call was interrupted", hold.bound.name)
+
+
+def release_collected(state: ClientState, hold: Hold) -> None:
+    """Release a hold whose last handle has been garbage-collected."""
+    if hold.is_active():
+        text = (
+            "lock %r was garbage-collected while held, and is being released: keep a reference to "
+            "the lock until you release it"
+        )
+        logger.warning(text, hold.bound.name)
+        forget(state, hold)
+        release_later(state, hold)
