@@ -149,7 +149,7 @@ def test_a_blocked_helper_thread_fails_only_its_own_request(connections: Connect
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(connections_module, "STUCK_SECONDS", 0.1)
             with pytest.raises(fencedlock.BackendUnavailableError, match="did not finish"):
-                connections._try_all(lambda *_: mutex.acquire(), 0.1, 1)
+                connections._try_all(lambda *_: mutex.acquire(), 0.1)
         assert connections.call(STATUS, STATUS.request(), 60).version
 
 
