@@ -19,6 +19,7 @@ import redis
 
 import fencedlock
 from fencedlock._api import connecting
+from fencedlock._platform import log
 from fencedlock.testing import shared_fixture
 from tests.support.any_server import any_kind_of, end_server, make_server, shared_server
 from tests.support.contenders import Contender
@@ -30,6 +31,7 @@ from tests.support.fixture_types import (
     NewServer,
     ServerOf,
 )
+from tests.support.logs import FlushingCapture
 from tests.support.programs import kill_group
 from tests.support.servers import (
     SERVER_KINDS,
@@ -240,6 +242,13 @@ def contender() -> Iterator[NewContender]:
     yield make
     for each in contenders:
         each.close()
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> FlushingCapture:
+    """Pytest's fixture, including the records that fencedlock's threads have just logged."""
+    log.flush()  # The records of earlier tests must not appear in this one.
+    return FlushingCapture(caplog)
 
 
 @pytest.fixture

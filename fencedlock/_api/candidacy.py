@@ -6,7 +6,6 @@ An election is a fair, exclusive lock whose holder has a label. Decision 20 give
 
 from __future__ import annotations
 
-import logging
 import os
 import weakref
 from collections.abc import Callable, Iterator
@@ -28,6 +27,7 @@ from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event
+from fencedlock._platform.log import logger
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.acquiring import raise_if_client_closed
 from fencedlock._runtime.cancellation import Cancellation
@@ -43,8 +43,6 @@ from fencedlock.errors import (
     StaleTokenError,
     WouldDeadlockError,
 )
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 LABEL = "candidate="
 """Marks a holder or a waiter as a candidate. It follows the host, process and thread."""

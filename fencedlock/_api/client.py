@@ -9,7 +9,6 @@ from __future__ import annotations
 
 # Redis-py imports this module, and a first import in an exit handler fails.
 import concurrent.futures.thread  # noqa: F401
-import logging
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -28,6 +27,7 @@ from fencedlock._core.claims import BlockableLock, Hold
 from fencedlock._core.info import Holder, LockInfo, Waiter, grant_of, tokens_in_use
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.log import logger
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._runtime import lifecycle
 from fencedlock._runtime.callbacks import Callbacks, LossCallback
@@ -41,9 +41,6 @@ from fencedlock._runtime.local_queues import (
 from fencedlock._runtime.statistics import Statistics
 from fencedlock._token import FencingToken, slot_name, split_slot
 from fencedlock.errors import BackendError, ConfigurationError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
-
 
 MAX_FLOOR = 2**52
 """The highest value for ``raise_floor``. Redis' scripts cannot count exactly far beyond it."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import multiprocessing
 import os
 import secrets
@@ -46,6 +45,7 @@ from fencedlock._core.checks import (
 from fencedlock._core.passwords import Password
 from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.log import logger
 from fencedlock._platform.process import (
     SHUTDOWN_SIGNALS,
     in_child,
@@ -61,8 +61,6 @@ from fencedlock._platform.workers import (
 from fencedlock._runtime.callbacks import Callbacks, LossCallback, RiskCallback, SafetyCallback
 from fencedlock._runtime.statistics import Statistics
 from fencedlock.errors import ConfigurationError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 NAMESPACE_VARIABLE = "FENCEDLOCK_NAMESPACE"

@@ -15,7 +15,6 @@ A lock that was created without a client moves with the route of its name (see `
 from __future__ import annotations
 
 import time
-import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from datetime import timedelta
@@ -33,6 +32,7 @@ from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._core.wording import blocked_by, counted, holder_has_left, why_busy
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event, raise_if_handlers
+from fencedlock._platform.log import warn
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.acquiring import no_such_hold
@@ -761,12 +761,11 @@ class ObjectOwned(Handle):
         hold = settings.entry.holds.get(self._owner.id)
         if hold is not None and hold.is_active():
             settings.state.scheduler.dropped(Collected([hold]))
-            warnings.warn(
+            warn(
                 f"lock {self.name!r} was garbage-collected while held, and is being released: "
                 "keep a reference to the lock until you release it",
                 ResourceWarning,
-                stacklevel=2,
-                source=self,
+                self,
             )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from datetime import timedelta
 from typing import NoReturn
 
@@ -12,6 +11,7 @@ from fencedlock._api.handle import ObjectOwned
 from fencedlock._api.spec import LockKind, LockSpec
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import Limit, PermitRequest
+from fencedlock._platform.log import logger
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.cancellation import Cancellation
@@ -20,8 +20,6 @@ from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.owners import Dropped, current_owner
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAX_VALUE = 2**31
 """The highest limit of a semaphore."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import nullcontext
@@ -45,14 +44,13 @@ from fencedlock._decorators.results import (
 )
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.log import logger
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.loss import raise_if_lost
 from fencedlock._runtime.owners import current_owner, raise_if_no_task
 from fencedlock._token import FencingToken
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError, LockLostError, NotOwnedError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

@@ -317,6 +317,16 @@ def make_mutex(*, released_in_waits: bool = True) -> Mutex:
     return mutex
 
 
+def _owned_mutexes() -> list[Mutex]:
+    # The search runs in C, because a program may have thousands of mutexes.
+    return list(filter(is_owned, filter(None, map(call, _mutexes.valuerefs()))))
+
+
+def holds_a_mutex() -> bool:
+    """Return True if the calling thread holds a mutex that a service thread may need."""
+    return bool(_owned_mutexes())
+
+
 def wait_without_mutexes(wait: Callable[[], _T]) -> _T:
     """Call a function that waits for other threads, with the caller's mutexes released.
 
@@ -324,10 +334,8 @@ def wait_without_mutexes(wait: Callable[[], _T]) -> _T:
     belong to the interrupted code. The threads that it waits for may need those mutexes, and so may
     the threads that renew leases. ``threading.Condition.wait`` releases its mutex in the same way.
     """
-    # The search runs in C, because a program may have thousands of mutexes.
-    mutexes = filter(None, map(call, _mutexes.valuerefs()))
     held: list[Mutex] = []
-    for mutex in list(filter(is_owned, mutexes)):
+    for mutex in _owned_mutexes():
         while is_owned(mutex):
             held.append(mutex)
             mutex.release()

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import Worker
 
 if TYPE_CHECKING:
@@ -102,6 +103,7 @@ class _Watch:
     def stop(self) -> None:
         self._stopped = True
 
+    @restart_after_errors
     def _run(self) -> None:
         while not (self._stopped or self._loop.is_closed()):
             if not self._scheduled.acquire(timeout=CHECK_SECONDS):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import _thread
 import contextvars
 import gc
-import logging
 import os
 import threading
 import weakref
@@ -13,7 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import Generic, TypeVar
 
 from fencedlock._platform.clock import Deadline
@@ -21,8 +20,6 @@ from fencedlock._platform.greenlets import is_patched_by_gevent
 from fencedlock._platform.interrupts import Event, raise_if_handlers
 from fencedlock._platform.waits import acquire_within, is_main_thread
 from fencedlock.errors import BackendUnavailableError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 _T = TypeVar("_T")
 
@@ -91,23 +88,17 @@ def forget_threads() -> None:
     _starting.clear()
 
 
-def _may_write(_record: logging.LogRecord) -> bool:
-    """Drop the log records of daemon threads while the interpreter is shutting down.
-
-    This works around a fatal error of the interpreter (CPython issue 129536). It was reported for
-    Python 3.13, and older versions are affected too.
-    """
-    return not (_ending and threading.current_thread().daemon)
-
-
-logging.getLogger("fencedlock").addFilter(_may_write)
-
-
 class _ThisThread(threading.local):
+    is_background: bool = False
     is_service: bool = False
 
 
 _this_thread = _ThisThread()
+
+
+def is_background_thread() -> bool:
+    """Return True in a service thread, and in a thread of ours that calls the user's code."""
+    return _this_thread.is_background
 
 
 def is_service_thread() -> bool:
@@ -121,6 +112,7 @@ def is_service_thread() -> bool:
 def become_service_thread() -> None:
     """Make :func:`is_service_thread` true in the calling thread."""
     _record_thread()
+    _this_thread.is_background = True
     _this_thread.is_service = True
 
 
@@ -219,6 +211,7 @@ class Worker:
             self._work()
 
     def _work(self) -> None:
+        _this_thread.is_background = True
         _this_thread.is_service = self._is_service
         self.running = True
         try:
@@ -239,7 +232,7 @@ def run_in_background(run: Callable[[], object], name: str) -> Worker:
     return worker
 
 
-class _Outcome(Generic[_T]):
+class Outcome(Generic[_T]):
     """The result or the exception of a call that one thread makes for another thread.
 
     There is no mutex. Whichever thread pops the result from its list owns it.
@@ -293,7 +286,7 @@ def call_interruptibly(
     """
     if not is_main_thread():
         return call()
-    outcome = _Outcome(call)
+    outcome = Outcome(call)
     try:
         run_in_background(outcome.produce, "fencedlock-call")
         return outcome.take()
@@ -370,7 +363,7 @@ class MainThreadProxy:
         if thread is None:
             return function()
         # A monitoring agent finds the caller's span in the context.
-        outcome = _Outcome(partial(contextvars.copy_context().run, function))
+        outcome = Outcome(partial(contextvars.copy_context().run, function))
         try:
             thread.calls.put(outcome.produce)
             if not outcome.wait(timeout_seconds):
@@ -398,65 +391,8 @@ class MainThreadProxy:
             return None
 
 
-class ThreadPool:
-    """A fixed number of threads that run calls in FIFO order. They all start with the first call.
-
-    ``concurrent.futures.ThreadPoolExecutor`` is unsuitable for two reasons. It refuses calls once
-    the main thread has ended, although other threads may still be working. It also has a rare hang
-    in CPython 3.11 to 3.15, for which we know of no upstream issue.
-
-    Any thread may call any method, and there is no mutex. Only :meth:`close` sets ``_closed``, and
-    :meth:`begin` checks it again after it has queued its call.
-    """
-
-    def __init__(self, count: int, name: str) -> None:
-        self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        self._workers = [Worker(self._work, f"{name}-{number}") for number in range(count)]
-        self._closed = False
-
-    def begin(self, call: Callable[[], object]) -> None:
-        """Run a call in one of the threads. The call must not raise an exception.
-
-        Raises:
-            RuntimeError: The pool is closed or a thread cannot be started. The call is not made.
-        """
-        if self._closed:
-            raise RuntimeError("the pool is closed")
-        for worker in self._workers:
-            worker.start()
-        self._calls.put(call)
-        if self._closed:
-            self._finish()
-
-    def submit(self, call: Callable[[], _T]) -> Callable[[], _T]:
-        """Run a call in one of the threads, and return a function that waits for its outcome.
-
-        This raises the same errors as :meth:`begin`.
-        """
-        outcome = _Outcome(call)
-        self.begin(outcome.produce)
-        return outcome.take
-
-    def close(self) -> None:
-        """Let the threads exit once all calls have been made, without waiting for them."""
-        self._closed = True
-        self._calls.put(_do_nothing)
-
-    def _work(self) -> None:
-        while not self._closed:
-            self._calls.get()()
-        self._finish()
-
-    def _finish(self) -> None:
-        """Run the remaining calls, and wake the next thread so that it exits too."""
-        while not self._calls.empty():
-            with suppress(Empty):  # Another thread was faster.
-                self._calls.get_nowait()()
-        self._calls.put(_do_nothing)
-
-
 def _do_nothing() -> None:
-    """Do nothing. This wakes the threads of a closed pool, and replaces a worker's finished job."""
+    """Do nothing. This replaces the job of a worker that has finished."""
 
 
 class SharedWeakSet(weakref.WeakSet[_T]):

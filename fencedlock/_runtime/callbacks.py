@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -10,14 +9,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import Worker
 from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAX_CALLBACK_THREADS = 64
 """The most callbacks of one client that run at the same time."""

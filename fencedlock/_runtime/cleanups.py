@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Hashable
@@ -10,9 +9,8 @@ from dataclasses import dataclass
 
 from fencedlock._core.failures import has_reason
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.log import logger
 from fencedlock.errors import BackendUnavailableError, FencedLockError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 RETRY_SECONDS = 0.25
 """The pause after a cleanup has failed."""

@@ -6,8 +6,6 @@ The operations on this state are functions in the modules above this one, such a
 
 from __future__ import annotations
 
-import logging
-import warnings
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -25,6 +23,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import current_greenlet_id
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.liveness import identity
+from fencedlock._platform.log import logger, warn
 from fencedlock._platform.process import initialized
 from fencedlock._platform.threads import SharedWeakSet
 from fencedlock._runtime.callbacks import BindCallback, Callbacks, CallbackThreads
@@ -34,8 +33,6 @@ from fencedlock._runtime.reporting import LongWaits, Outage
 from fencedlock._runtime.scheduler import Collected, Scheduler
 from fencedlock._runtime.statistics import Recorder
 from fencedlock.errors import BackendError, BackendUnavailableError, ConfigurationError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 _T = TypeVar("_T")
 
@@ -541,12 +538,11 @@ class LockEntry:
         held = self.holds and [hold for hold in self.holds.copy().values() if hold.is_active()]
         if held and initialized[0]:
             self.state.scheduler.dropped(Collected(held))
-            warnings.warn(
+            warn(
                 f"lock {self.name!r} was garbage-collected while held, and is being released: "
                 "keep a reference to the lock until you release it",
                 ResourceWarning,
-                stacklevel=2,
-                source=self,
+                self,
             )
 
 

@@ -7,7 +7,6 @@ maintenance. What is due, and when, is recorded in ``scheduler.py``.
 from __future__ import annotations
 
 import heapq
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
@@ -19,6 +18,8 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import ClaimResponse, Renewed
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.log import logger
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.cleanups import MIN_REQUEST_SECONDS
 from fencedlock._runtime.client_state import ClientState
@@ -41,8 +42,6 @@ from fencedlock._runtime.scheduler import (
 from fencedlock._runtime.takeover import LivenessMonitor
 from fencedlock._runtime.withdrawing import displace, give_up
 from fencedlock.errors import BackendUnavailableError, FencedLockError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAX_SETTINGS_SECONDS = 4.0
 """The timeout for the one check of the server's settings, during which no lease is renewed."""
@@ -81,23 +80,18 @@ class Heartbeat:
         It stays empty for backends whose requests run in other threads.
         """
 
+    @restart_after_errors
     def run(self) -> None:
         """Work until the scheduler is stopped."""
         scheduler = self._scheduler
         while True:
-            scheduler.plan_wakeup(0.0 if self._overdue else self._maintain_at)
-            try:
-                scheduler.sleep(self._receive)
-                if scheduler.stop_by is not None:
-                    timeout_seconds = self._state.backend.request_timeout_seconds
-                    scheduler.cleanups.finish(scheduler.stop_by, timeout_seconds)
-                    return
-                self._do_what_is_due()
-            except BaseException:
-                # Signal handlers never run in this thread, so even SystemExit is a mistake here.
-                logger.exception("unexpected error in the lease renewal thread; continuing")
-                if scheduler.stop_by is not None:
-                    return
+            is_urgent = self._overdue or scheduler.stop_by is not None
+            scheduler.plan_wakeup(0.0 if is_urgent else self._maintain_at)
+            scheduler.sleep(self._receive)
+            if scheduler.stop_by is not None:
+                break
+            self._do_what_is_due()
+        scheduler.cleanups.finish(scheduler.stop_by, self._state.backend.request_timeout_seconds)
 
     def _receive(self, mail: Mail) -> None:
         if isinstance(mail, CloseClient):

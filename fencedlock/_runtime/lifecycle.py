@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import logging
 import sys
 import time
 import weakref
@@ -14,9 +13,11 @@ from functools import partial
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.claims import Hold
 from fencedlock._core.leases import CLOSED_REASON, FORKED_REASON, LeaseEvent
+from fencedlock._platform import log
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.imports import resolve_lazy_imports
 from fencedlock._platform.interrupts import wait_without_mutexes
+from fencedlock._platform.log import logger
 from fencedlock._platform.process import in_child, is_unsafe_child, reset_if_forked
 from fencedlock._platform.threads import wait_for_starting_threads
 from fencedlock._runtime.callbacks import BindCallback, Callbacks
@@ -28,8 +29,6 @@ from fencedlock._runtime.releasing import forget, release_in_bulk
 from fencedlock._runtime.scheduler import Scheduler
 from fencedlock._runtime.withdrawing import displace
 from fencedlock.errors import ConfigurationError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 CLOSE_SECONDS = 5.0
 """How long closing a client waits for a server that does not respond.
@@ -110,6 +109,7 @@ def close(state: ClientState) -> None:
     except RuntimeError:  # the system cannot start another thread
         _end(state, deadline)
     wait_without_mutexes(partial(state.scheduler.wait, deadline))
+    log.flush()
 
 
 def drop(state: ClientState) -> None:
@@ -231,7 +231,7 @@ def release_all(**_: object) -> None:
 
 
 def release_at_exit(states: list[ClientState]) -> None:
-    """Release the holds of these clients, and wait for their callbacks.
+    """Release the holds of these clients, and wait for their callbacks and log messages.
 
     The heartbeat threads work concurrently, so that a silent server does not delay the releases at
     other servers. The clients are reset afterwards, because later exit handlers may still use them.
@@ -251,6 +251,7 @@ def release_at_exit(states: list[ClientState]) -> None:
             _end(state, deadline)
             state.reset()
         callback_threads.wait(deadline)
+    log.flush()
 
 
 def _release_at_end_of_celery_child() -> None:

@@ -6,7 +6,6 @@ together under ``STATE_MUTEX``, so each callback runs once, and callbacks run in
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 
@@ -23,12 +22,11 @@ from fencedlock._core.leases import (
 )
 from fencedlock._core.responses import Renewed
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callbacks import CallbackSource
 from fencedlock._runtime.client_state import ClientState
 from fencedlock.errors import LockLostError, NotOwnedError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 _HELD = LeaseState.HELD  # looking up a member of an enum is slow
 
@@ -180,11 +178,12 @@ def report_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) 
     if reason.endswith(NOT_OURS_REASON) and hold.unconfirmed is not None:
         tokens = ", ".join(map(str, _mark_batch_lost(state, hold)))
         details.append(f"it may have had a second holder while these tokens were in use: {tokens}")
-    logger.warning("lock %r was lost: %s", hold.bound.name, "; ".join(details))
     if event is LeaseEvent.OWNER_DIED:
         hold.drop_with_owner()
     if event in (LeaseEvent.OWNER_DIED, LeaseEvent.DEADLINE_PASSED):
         _end_on_server(state, hold)
+    # This comes last, because a log handler may block a thread of the application.
+    logger.warning("lock %r was lost: %s", hold.bound.name, "; ".join(details))
 
 
 def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -> bool:

@@ -15,7 +15,6 @@ task, ``detach()``, a client that is being closed, or the heartbeat. See decisio
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Hashable
 from functools import partial
 from typing import TypeAlias
@@ -26,12 +25,11 @@ from fencedlock._core.failures import is_final
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState, lost_before_release
 from fencedlock._core.responses import ReleaseResponse, confirms_release
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.log import logger
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import is_lost, lock_for_on_lost, report_lost, report_safe
 from fencedlock._runtime.owners import TaskOwner
 from fencedlock.errors import BackendUnavailableError, FencedLockError, LockLostError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 ATTEMPTS = 2
 """How many attempts a caller makes. After a failover, only the second has a working connection."""

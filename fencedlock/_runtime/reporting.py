@@ -13,9 +13,8 @@ from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.retries import SLOW_SECONDS
 from fencedlock._core.wording import blocked_by, counted, holder_has_left, who, why_busy
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.log import logger
 from fencedlock.errors import BackendUnavailableError, FencedLockError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 
 class LongWaits:

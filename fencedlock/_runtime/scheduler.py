@@ -6,7 +6,6 @@ does it. This module sends no requests, except for the last cleanups when a clie
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
@@ -18,13 +17,12 @@ from fencedlock._core.backend import Backend
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import may_have_greenlets
+from fencedlock._platform.log import logger
 from fencedlock._platform.threads import Worker, interpreter_ends
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.cleanups import Cleanup, Cleanups
 from fencedlock._runtime.due_times import DueTimes
 from fencedlock._runtime.owners import Dropped
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAILBOX_SECONDS = 0.2
 """The interval at which the sleeping heartbeat thread checks for mail that has not woken it."""
@@ -94,6 +92,7 @@ class Scheduler:
       write back a time that it has just read, which only causes an early check.
     - ``_unsynced``, ``_mailbox``: any thread adds and the heartbeat removes, in single operations
       without a mutex.
+    - ``_worker``: replaced only by its own thread, if that thread ends unexpectedly.
     - ``cleanups`` is never replaced. :class:`Cleanups` says who changes its contents.
     - ``_sleeps_until``: the heartbeat sets it, and any thread clears it. That thread also sets
       ``_standstill``. No mutex.
@@ -120,7 +119,7 @@ class Scheduler:
         self._backend = backend
         self._mutex = mutex
         self._before_start: Callable[[], object] | None = before_start
-        self._worker = Worker(partial(run, self), "fencedlock-heartbeat")
+        self._worker = self._new_worker(run)
         self._due_times: DueTimes[Hold | Claim] = DueTimes()
         self._unsynced: dict[Hold, float] = {}
         """The holds whose depth has changed, each with the time at which to send it."""
@@ -273,6 +272,23 @@ class Scheduler:
             self.start()
 
     # --- starting and stopping the thread
+
+    def _new_worker(self, run: Callable[[Scheduler], object]) -> Worker:
+        return Worker(partial(self._work, run), "fencedlock-heartbeat")
+
+    def _work(self, run: Callable[[Scheduler], object]) -> None:
+        """Run the heartbeat, and start another thread if it ends before it was stopped.
+
+        It survives errors, so only a second error in its handler, such as a MemoryError, can end
+        it. If no thread can be started then, the next acquisition tries again or fails.
+        """
+        try:
+            run(self)
+        finally:
+            if self.stop_by is None:
+                self._worker = self._new_worker(run)
+                with suppress(RuntimeError):  # the system cannot start another thread
+                    self.start()
 
     @property
     def started(self) -> bool:

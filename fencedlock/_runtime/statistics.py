@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 import itertools
-import logging
 import time
 import weakref
 from bisect import bisect_left
@@ -22,11 +21,10 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 BOUNDS: tuple[float, ...] = tuple(2.0**power for power in range(-14, 12, 2))
 """The upper bounds of the buckets in seconds, from 61 µs to 17 minutes. A last one is unbounded."""

@@ -8,6 +8,7 @@ from contextlib import suppress
 from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import report_step_down
@@ -39,6 +40,7 @@ class StepDownTimer:
         """End the thread. The ``lost`` event calls this too, as the timer is its ``Sleeper``."""
         self._released.set()
 
+    @restart_after_errors
     def _watch(self) -> None:
         while self._hold.is_active():
             seconds = self._hold.step_down_at() - now_seconds()

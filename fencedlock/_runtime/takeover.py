@@ -6,7 +6,6 @@ then on, it only checks locally whether those processes still exist. Decision 17
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable, Hashable
@@ -17,11 +16,10 @@ from fencedlock._core.info import Detail, grant_of
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.liveness import Neighbour, neighbour_of
+from fencedlock._platform.log import logger
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.scheduler import LIVENESS_CHECK_SECONDS
 from fencedlock.errors import FencedLockError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 FEW_PROCESSES = 4
 MAX_SLOWDOWN = 5

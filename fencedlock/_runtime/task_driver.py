@@ -223,7 +223,7 @@ def _finish_release(
 ) -> None:
     try:
         finish_release(settings.state, hold, outcome)
-    finally:  # The task must go on even if a log handler has raised an exception.
+    finally:  # The task must go on even after an interrupt.
         pending.end(settings.error_of_release(hold) if hold.state is _LOST else None)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Generator
@@ -16,6 +15,7 @@ from fencedlock._api.handle import Handle
 from fencedlock._api.spec import LockKind, LockSpec, bind_in_thread
 from fencedlock._core.claims import Hold
 from fencedlock._platform.interrupts import Event
+from fencedlock._platform.log import logger
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loop_session import Session, call_soon, session_of
 from fencedlock._runtime.owners import raise_if_no_task, running_task
@@ -24,8 +24,6 @@ from fencedlock._runtime.task_driver import (
     release,
 )
 from fencedlock.errors import ConfigurationError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Awaitable[object]])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,11 +12,10 @@ from typing import Any
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
+from fencedlock._platform.log import logger
 from fencedlock._platform.proxies import class_of
 from fencedlock._token import FencingToken
 from fencedlock.compat._steps import result_of, shielded
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 TOKEN_KEY = "fencedlock:last-token"  # noqa: S105 - a name
 """The key that remembers the last token of all drop-in locks on a server."""

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import NamedTuple
 
+from fencedlock._platform.log import logger
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import become_service_thread
 from fencedlock._platform.waits import wait_in_slices
 from fencedlock.compat._keys import is_redis_error
 from fencedlock.compat._steps import finish, start_task
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 RENEWALS_PER_TIMEOUT = 4
 """The number of renewals in each timeout. Four let the lock survive two failed requests in a row.
@@ -39,9 +38,8 @@ class Job(NamedTuple):
         try:
             is_held = await self.renew()
         except Exception as error:
-            if not is_redis_error(error):
-                raise
-            logger.warning("lock %r could not be renewed; trying again: %s", self.name, error)
+            text = "lock %r could not be renewed; trying again: %s"
+            logger.warning(text, self.name, error, exc_info=not is_redis_error(error))
             return True
         if not is_held:
             logger.warning("lock %r was lost: it has expired or was deleted", self.name)
@@ -75,6 +73,7 @@ class ThreadRenewal:
         return not self._thread.is_alive()
 
 
+@restart_after_errors
 def _renew_in_thread(job: Job, stopped: threading.Event, owner: Callable[[], object]) -> None:
     become_service_thread()
     while not stopped.wait(job.timeout_seconds / RENEWALS_PER_TIMEOUT):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import logging
 import multiprocessing.util
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -15,14 +14,14 @@ from prometheus_client import Metric, registry, values
 from fencedlock._api.client import Client
 from fencedlock._api.connecting import follow_statistics
 from fencedlock._platform import interrupts
+from fencedlock._platform.log import logger
 from fencedlock._platform.process import around_fork, in_child, reset_if_forked
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import Worker
 from fencedlock.statistics import BOUNDS, METRICS, Event, Sample, Statistics
 
 __all__ = ["Collector"]
 
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 WRITE_SECONDS = 1.0
 """The interval at which a process writes its counts in multiprocess mode."""
@@ -192,6 +191,7 @@ class _ProcessFiles:
         if event.outcome == "lost":
             self._due.set()
 
+    @restart_after_errors
     def _keep_writing(self) -> None:
         while True:
             self._due.wait(WRITE_SECONDS)

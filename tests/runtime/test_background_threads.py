@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import _thread
 import gc
-import logging
 import os
 import threading
 import weakref
@@ -18,7 +17,9 @@ import pytest
 
 import fencedlock
 from fencedlock._platform import threads
-from fencedlock._platform.threads import ThreadPool, Worker
+from fencedlock._platform.log import logger
+from fencedlock._platform.thread_pool import ThreadPool
+from fencedlock._platform.threads import Worker
 from fencedlock._runtime.client_state import all_states
 from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.waiting import eventually
@@ -127,7 +128,6 @@ def test_daemon_threads_do_not_log_during_interpreter_shutdown(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """This guards against an abort of the interpreter."""
-    logger = logging.getLogger("fencedlock")
 
     def write(daemon: bool, words: str) -> None:
         writer = threading.Thread(target=logger.warning, args=(words,), daemon=daemon)

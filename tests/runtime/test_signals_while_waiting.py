@@ -27,7 +27,8 @@ from fencedlock._backends.redis import wire
 from fencedlock._platform import waits
 from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.sockets import call_within, send_within
-from fencedlock._platform.threads import ThreadPool, call_interruptibly
+from fencedlock._platform.thread_pool import ThreadPool
+from fencedlock._platform.threads import call_interruptibly
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.fixture_types import Connect, ServerOf

@@ -3,8 +3,22 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 import pytest
+
+from fencedlock._platform import log
+
+
+class FlushingCapture:
+    """Wraps ``caplog``, and first waits for the records that background threads have queued."""
+
+    def __init__(self, caplog: pytest.LogCaptureFixture) -> None:
+        self._caplog = caplog
+
+    def __getattr__(self, name: str) -> Any:
+        log.flush()
+        return getattr(self._caplog, name)
 
 
 def messages_except_pauses(

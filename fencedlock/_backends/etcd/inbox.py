@@ -7,7 +7,6 @@ compaction cannot affect it, and etcd does not delay its first events.
 
 from __future__ import annotations
 
-import logging
 from queue import SimpleQueue
 
 from fencedlock._backends.etcd.connections import WATCH, Connections
@@ -18,10 +17,10 @@ from fencedlock._backends.etcd.messages import NO_DELETE, messages, put
 from fencedlock._core.backend import Listener
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, raise_if_handlers
+from fencedlock._platform.log import logger
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import Worker
 from fencedlock.errors import BackendError, BackendUnavailableError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 MAX_PAUSE_SECONDS = 1.0
 """The longest pause between two attempts to open the stream again."""
@@ -83,6 +82,7 @@ class Inbox:
         self._was_tried.set()
         self._worker.wait(timeout_seconds)
 
+    @restart_after_errors
     def _run(self) -> None:
         pause = 0.0
         while not self._closed.wait(pause):

@@ -7,7 +7,6 @@ HTTP response has a ``Date`` header. The path ``/version`` needs neither a user 
 from __future__ import annotations
 
 import http.client
-import logging
 import ssl
 from contextlib import closing
 from email.utils import mktime_tz, parsedate_tz
@@ -17,9 +16,8 @@ from fencedlock._backends.etcd.settings import Settings
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
+from fencedlock._platform.log import logger
 from fencedlock._platform.threads import run_in_background
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 _MAX_BODY_BYTES = 1000
 

@@ -26,10 +26,10 @@ from fencedlock._core.backend import Listener
 from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, raise_if_handlers
+from fencedlock._platform.log import logger
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import Worker
 from fencedlock.errors import BackendError, BackendUnavailableError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 PING_SECONDS = 10.0
 """After this time without a notification, the client checks that the connection still works."""
@@ -148,6 +148,7 @@ class Listening:
         if self._connection is not None:
             self._connection.forget()
 
+    @restart_after_errors
     def _run(self) -> None:
         failures = 0
         while not self._closed.is_set():

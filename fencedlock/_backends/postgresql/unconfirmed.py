@@ -11,7 +11,6 @@ and durably repeats the releases of other sessions.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -20,9 +19,8 @@ from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server
 from fencedlock._core.claims import Hold
 from fencedlock._core.failures import has_reason
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.log import logger
 from fencedlock._platform.threads import Worker, run_in_background
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 GRANT_SECONDS = 1.0
 """How long a release waits for a grant that confirms it, unless its lease is short."""

@@ -30,7 +30,7 @@ from fencedlock._platform.interrupts import (
 )
 from fencedlock._platform.process import initialized, reset_if_forked
 from fencedlock._platform.sockets import is_plain
-from fencedlock._platform.threads import run_in_background
+from fencedlock._platform.threads import Outcome, is_service_thread, run_in_background
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -110,8 +110,8 @@ class Connections:
     """The pool of connections for requests.
 
     A request takes an idle connection, or opens a new one. If too many connections are in use, it
-    waits until one is returned. A request with a short timeout leaves the handshake to another
-    thread, so that a later request can use the connection if this one has to leave.
+    waits until one is returned. A service thread, and a request with a short timeout, leave the
+    handshake to another thread. A later request can use the connection if this one has to leave.
 
     The pool counts its connections through weak references. A connection that is lost to an
     interrupt therefore stops counting as soon as it is garbage-collected.
@@ -392,30 +392,31 @@ class Connections:
                 wakeup.wait(min(left, POLL_SECONDS))
         finally:
             self._waiting.pop(wakeup, None)
-        if urgent or until - now_seconds() >= self._handshake_seconds / 2:
-            return self._open(self._known, until)
-        return self._open_in_background(until)
+        if is_service_thread() or until - now_seconds() < self._handshake_seconds / 2:
+            return self._open_in_background(until)
+        return self._open(self._known, until)
 
     def _open_in_background(self, until: float) -> Wire:
-        """Like :meth:`_open`, but the handshake goes on after ``until``, and is not wasted."""
-        errors: list[BaseException] = []
+        """Like :meth:`_open`, but the handshake goes on after ``until``, and is not wasted.
 
-        def open_idle() -> None:
-            try:
-                self._idle.append(self._open(self._known, now_seconds() + self._handshake_seconds))
-            except BaseException as error:  # A connection class of the user may raise anything.
-                errors.append(error)
-            self._wake_waiter_or_close()
-
-        worker = run_in_background(open_idle, "fencedlock-connect")
-        has_ended = wait_without_mutexes(partial(worker.wait, until - now_seconds()))
+        Unlike :meth:`_open`, this also limits the wait for steps that have no timeout: the lookup
+        of the host name, and the user's credential provider or connection class.
+        """
+        handshake_ends_at = now_seconds() + self._handshake_seconds
+        opening = Outcome(partial(self._open, self._known, handshake_ends_at))
+        try:
+            run_in_background(opening.produce, "fencedlock-connect")
+            if wait_without_mutexes(partial(opening.wait, until - now_seconds())):
+                return opening.take()
+        finally:
+            opening.abandon(self._add_idle)
         with suppress(IndexError):
             return self._idle.pop()
-        if errors:
-            raise errors.pop()
-        if not has_ended or now_seconds() >= until:
-            raise self._connector.unfinished_error()
-        return self._take(until - now_seconds())  # Another thread has taken the connection.
+        raise self._connector.unfinished_error()
+
+    def _add_idle(self, wire: Wire) -> None:
+        self._idle.append(wire)
+        self._wake_waiter_or_close()
 
     def open_dedicated(self, timeout_seconds: float) -> Wire:
         """Open a dedicated connection, which the caller must later pass to :meth:`drop`.

@@ -7,16 +7,14 @@ not publish. The subscriber reports the first case. The scripts report the secon
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple
 
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.log import logger
 from fencedlock.errors import BackendError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 REMEMBER_SECONDS = 60.0
 """How long waiters go on polling after the last refusal. The subscriber retries sooner."""

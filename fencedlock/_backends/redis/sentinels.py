@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from functools import partial
@@ -19,12 +18,12 @@ from fencedlock._core.failures import as_final, is_final
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.log import logger
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 REQUEST_SECONDS = 1.0
 """The longest time to wait for the sentinels to respond."""
@@ -223,6 +222,7 @@ class Sentinels:
 
     # --- the monitor thread
 
+    @restart_after_errors
     def _watch(self) -> None:
         """Subscribe to one sentinel at a time, and poll all of them periodically."""
         while not self._closed:

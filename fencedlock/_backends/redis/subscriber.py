@@ -8,7 +8,6 @@ for :data:`SILENCE_SECONDS` is called *silent*, and is checked with ``PING``.
 
 from __future__ import annotations
 
-import logging
 import re
 import socket
 from collections.abc import Callable
@@ -29,7 +28,9 @@ from fencedlock._platform.interrupts import (
     raise_if_handlers,
     raised_by_handler,
 )
+from fencedlock._platform.log import logger
 from fencedlock._platform.readiness import Readiness
+from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.sockets import Poll, make_poll, poll_within
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
@@ -37,8 +38,6 @@ from fencedlock.errors import BackendError, BackendUnavailableError
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
-
-logger: logging.Logger = logging.getLogger("fencedlock")
 
 _CHUNK_BYTES = 16384
 """The largest TLS record. A smaller read could leave decrypted data, which a poll does not see."""
@@ -291,6 +290,7 @@ class Subscriber:
 
     # --- the worker thread
 
+    @restart_after_errors
     def _run(self) -> None:
         pause = 0.0
         while not self._closed:

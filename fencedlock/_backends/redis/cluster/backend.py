@@ -28,7 +28,7 @@ from fencedlock._core.responses import (
 from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
-from fencedlock._platform.threads import ThreadPool
+from fencedlock._platform.thread_pool import ThreadPool
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError, BackendUnavailableError
 

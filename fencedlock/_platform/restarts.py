@@ -1,0 +1,38 @@
+"""Keeps the loop of a service thread running, whatever exception it meets."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable
+from typing import ParamSpec
+
+from fencedlock._platform.log import logger
+
+PAUSE_SECONDS = 0.1
+"""The pause before a restart, so that a lasting error does not occupy a processor."""
+
+_P = ParamSpec("_P")
+
+
+def restart_after_errors(loop: Callable[_P, None]) -> Callable[_P, None]:
+    """Decorate the body of a thread, so that it is called again until it returns.
+
+    Signal handlers never run in a background thread, so even ``SystemExit`` is a mistake there. An
+    error is logged unless it repeats the previous one.
+    """
+
+    @functools.wraps(loop)
+    def run(*arguments: _P.args, **options: _P.kwargs) -> None:
+        previous = ""
+        while True:
+            try:
+                loop(*arguments, **options)
+                return
+            except BaseException as error:
+                if repr(error) != previous:
+                    logger.exception("unexpected error in a background thread; continuing")
+                previous = repr(error)
+            time.sleep(PAUSE_SECONDS)
+
+    return run
