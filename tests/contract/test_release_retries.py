@@ -61,7 +61,7 @@ def test_close_keeps_releasing_while_a_slow_server_responds(
         lock.acquire()
     release_some, delays = leaving._state.backend.release_some, [0.7] * 4
 
-    def slowly(*arguments: Any) -> int:
+    def slowly(*arguments: Any) -> object:
         time.sleep(delays.pop() if delays else 0)
         return release_some(*arguments)
 

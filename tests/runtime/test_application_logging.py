@@ -66,7 +66,7 @@ def obstruct() -> Iterator[Obstruct]:
         obstacle = Obstacle(behavior)
         if place == "record factory":
             factory = logging.getLogRecordFactory()
-            logging.setLogRecordFactory(lambda *args: obstacle() and factory(*args))  # type: ignore[arg-type, return-value]
+            logging.setLogRecordFactory(lambda *args: obstacle() and factory(*args))  # type: ignore[arg-type]
             stack.callback(logging.setLogRecordFactory, factory)
         elif place == "filter of the logger":
             standard_logger.addFilter(obstacle)
