@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import NamedTuple, Protocol, TypeVar, cast
 
@@ -26,7 +26,7 @@ from fencedlock._api.route import Route
 from fencedlock._api.spec import Binding, LockSpec
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_keep, checked_ttl
-from fencedlock._core.claims import Hold, Owner
+from fencedlock._core.claims import Hold, Owner, ReleaseGroup
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._core.wording import blocked_by, counted, holder_has_left, why_busy
@@ -786,11 +786,11 @@ def handle_of(lock: HasHandle[_Handle_co]) -> _Handle_co:
 
 def release_together(locks: Iterable[HasHandle[Handle]]) -> None:
     """Let a server that does not respond delay the coming releases once, not once for each lock."""
-    silent_servers: set[Hashable] = set()
+    group = ReleaseGroup(now_seconds())
     for lock in locks:
         hold = handle_of(lock).hold()
         if hold is not None and hold.depth == 1:
-            hold.share_silent_servers(silent_servers)
+            hold.release_with(group)
 
 
 def hurry_releases(locks: Iterable[HasHandle[Handle]], deadline: float) -> None:

@@ -26,9 +26,14 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from fencedlock._platform.clock import Deadline
-from fencedlock._platform.interrupts import Event, holds_a_mutex, raise_if_handlers
+from fencedlock._platform.interrupts import holds_a_mutex, raise_if_handlers
 from fencedlock._platform.process import in_child
-from fencedlock._platform.threads import Worker, interpreter_ends, is_background_thread
+from fencedlock._platform.threads import (
+    Worker,
+    interpreter_ends,
+    is_background_thread,
+    is_service_thread,
+)
 
 MAX_RECORDS = 10_000
 """Further records are dropped while this many are waiting. An outage logs one for each lock."""
@@ -70,10 +75,10 @@ def warn(message: str, category: type[Warning], source: object) -> None:
         warnings.warn(message, category, stacklevel=3, source=source)
 
 
-def flush() -> None:
-    """Wait until the records that are now in the queue are written, but only for a short time."""
-    if not _must_not_wait():
-        _queue.flush(Deadline(FLUSH_SECONDS))
+def flush(deadline: Deadline | None = None) -> None:
+    """Wait until the queue is written, but at most until the deadline, or :data:`FLUSH_SECONDS`."""
+    if not (is_service_thread() or holds_a_mutex()):
+        _queue.flush(deadline or Deadline(FLUSH_SECONDS))
 
 
 def _must_not_wait() -> bool:
@@ -162,15 +167,16 @@ class _Queue:
         self._start_writer()
 
     def flush(self, deadline: Deadline) -> None:
-        """Wait until the calls that were added so far have been made, or until the deadline."""
-        if self._calls.empty() and not self._writer.started:
-            return
-        written = Event()
-        self._calls.put(written.set)
-        if self._start_writer():
-            written.wait(deadline.left())
-        else:  # Some versions of Python start no threads in an exit handler.
-            self._write_while(lambda: deadline.left() > 0)
+        """Wait until all calls have been made, or until the deadline."""
+        while deadline.left() and not self._writer.is_current():
+            if not (self._calls.empty() or self._start_writer()):
+                # Some versions of Python start no threads in an exit handler.
+                self._write_while(lambda: deadline.left() > 0)
+                return
+            writer = self._writer
+            if not writer.started and self._calls.empty():
+                return
+            writer.wait(deadline.left())
 
     def _new_writer(self) -> Worker:
         return Worker(self._run, "fencedlock-log", is_service=False)

@@ -13,6 +13,7 @@ from fencedlock._platform.ids import text_of
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import lost_error
 from fencedlock._runtime.releasing import (
+    Outcome,
     end_here,
     forget,
     read_response,
@@ -36,7 +37,7 @@ def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     raise_if_not_detachable(state, hold)
     try:
         secret = begin_detaching(state, hold, lease_seconds)
-        send_detachment(state, hold)
+        finish_detaching(state, hold, send_release(state, hold))
     except NotOwnedError:
         raise
     except BaseException:  # Interrupts: finish later. Other errors need the same cleanup.
@@ -67,14 +68,13 @@ def begin_detaching(state: ClientState, hold: Hold, lease_seconds: float) -> str
     return secret
 
 
-def send_detachment(state: ClientState, hold: Hold) -> None:
-    """Send the release that detaches a hold, and wait for the response.
+def finish_detaching(state: ClientState, hold: Hold, outcome: Outcome) -> None:
+    """Record the outcome of the release that detaches a hold.
 
     Raises:
         LockLostError: The lock had been lost.
         BackendError: The server has refused the request, or has not responded.
     """
-    outcome = send_release(state, hold)
     assert outcome is not None, "a detached hold always gets its attempts"
     if isinstance(outcome, BaseException):
         try:

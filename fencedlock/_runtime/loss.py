@@ -21,7 +21,8 @@ from fencedlock._core.leases import (
     lost_before_release,
 )
 from fencedlock._core.responses import Renewed
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform import log
+from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callbacks import CallbackSource
@@ -29,6 +30,9 @@ from fencedlock._runtime.client_state import ClientState
 from fencedlock.errors import LockLostError, NotOwnedError
 
 _HELD = LeaseState.HELD  # looking up a member of an enum is slow
+
+LOG_SECONDS = 0.05
+"""How long after a loss ``on_lost`` waits for the log message, because it may end the process."""
 
 _REVIEW_WRITES = (
     "Transactions that checked the token and then committed are valid, so do not repeat them. "
@@ -71,6 +75,9 @@ def lost_error(hold: Hold) -> LockLostError:
 
 def error_of_release(hold: Hold, *, raises: bool) -> LockLostError | None:
     """Return the error for the release of a lost hold, or None unless ``raises`` is true."""
+    group = hold.release_group
+    if group is not None and hold.reason == EXPIRED_REASON and hold.deadline > group.began_at:
+        return None  # It expired after the work, while another lock's release waited for a server.
     if not raises:
         if hold.reason == FORKED_REASON:  # report_lost() has logged every other loss.
             logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
@@ -194,8 +201,14 @@ def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
             return False
         if on_lost is not None and not hold.must_step_down:
             what = f"the lock was lost: {reason}"
-            state.callback_threads.add("on_lost", hold.bound.name, what, partial(on_lost, reason))
+            call = partial(_call_after_log, Deadline(LOG_SECONDS), partial(on_lost, reason))
+            state.callback_threads.add("on_lost", hold.bound.name, what, call)
     return True
+
+
+def _call_after_log(deadline: Deadline, on_lost: Callable[[], object]) -> None:
+    log.flush(deadline)
+    on_lost()
 
 
 def _mark_batch_lost(state: ClientState, last: Hold) -> list[int]:
@@ -237,7 +250,8 @@ def report_step_down(state: ClientState, hold: Hold) -> None:
         if not hold.ask_to_step_down(reason):
             return
         if on_lost is not None:
-            state.callback_threads.add("on_lost", hold.bound.name, reason, partial(on_lost, reason))
+            call = partial(_call_after_log, Deadline(LOG_SECONDS), partial(on_lost, reason))
+            state.callback_threads.add("on_lost", hold.bound.name, reason, call)
     text = "the leader of election %r must stop within %.1f s: %s"
     logger.warning(text, hold.bound.name, hold.deadline - now, reason)
 

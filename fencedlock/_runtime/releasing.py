@@ -24,6 +24,7 @@ from fencedlock._core.claims import Hold
 from fencedlock._core.failures import is_final
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState, lost_before_release
 from fencedlock._core.responses import ReleaseResponse, confirms_release
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.log import logger
 from fencedlock._runtime.client_state import ClientState
@@ -146,8 +147,9 @@ def _begin_attempt(state: ClientState, hold: Hold) -> float:
 def _attempt_seconds(state: ClientState, hold: Hold) -> float:
     if hold.is_detached:  # A failure costs the lock, so outage_timeout does not apply.
         return state.request_seconds(hold.lease_seconds)
-    if hold.silent_servers and _server_of(state, hold) in hold.silent_servers:
-        return 0.0
+    group = hold.release_group
+    if group is not None and group.silent_servers:  # Other servers may be cut off as well.
+        return 0.0 if _server_of(state, hold) in group.silent_servers else MIN_REQUEST_SECONDS
     if hold.release_deadline is not None:
         return hold.release_deadline.left()
     return state.release_seconds(hold.lease_seconds)
@@ -159,8 +161,8 @@ def _begin_retry(state: ClientState, hold: Hold, outcome: Outcome, attempts: int
         return 0.0
     if attempts < ATTEMPTS and not is_final(outcome):
         return _begin_attempt(state, hold)
-    if hold.silent_servers is not None:
-        hold.found_silent(_server_of(state, hold))
+    if hold.release_group is not None:
+        hold.release_group.found_silent(_server_of(state, hold))
     return 0.0
 
 

@@ -27,6 +27,7 @@ from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.thread_pool import ThreadPool
 from fencedlock._platform.threads import Worker
+from fencedlock._runtime import loss
 from fencedlock._runtime.heartbeat import Heartbeat
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.programs import ROOT
@@ -201,6 +202,28 @@ def test_a_filter_that_raises_does_not_hide_a_loss_from_the_caller(
     assert re.search(
         r"fencedlock: lock .* was lost: .* raised LookupError", capsys.readouterr().err
     )
+
+
+def test_a_loss_is_logged_before_on_lost_can_end_the_process(
+    server: RedisServer,
+    connect: Connect,
+    obstruct: Obstruct,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(loss, "LOG_SECONDS", 600)
+    obstacle = obstruct("handler", "blocks")
+    was_called = threading.Event()
+    client = connect(server.url, ttl=600, on_lost=lambda *_: was_called.set())
+    lock = client.Lock(name)
+    lock.acquire()
+    in_service_thread(lambda: logger.warning("a message that is ahead in the queue"))
+    break_lock(client, name)
+    client._state._switched()
+    assert lock.lost.wait(60)
+    assert not was_called.wait(0.2)
+    obstacle.is_removed.set()
+    assert was_called.wait(60)
 
 
 def test_a_blocked_credential_provider_does_not_delay_the_report_of_a_loss(

@@ -14,11 +14,13 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, confirms_release
+from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import releasing
 from fencedlock._runtime.cleanups import Cleanups
+from fencedlock._runtime.loop_session import session_of
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.interrupts import Interrupt, TimeLimit
-from tests.support.proxy import LOSE, LOSE_REPLY
+from tests.support.proxy import HOLD, LOSE, LOSE_REPLY
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free, wait_for_heartbeat
 
@@ -87,6 +89,51 @@ def test_a_silent_server_delays_a_multi_lock_once_and_hides_no_loss_on_another_s
     assert caplog.text.count(f"the release of lock '{name}/b") == 1
     wire.rule = lambda _request: None
     eventually(lambda: not list(healthy.locks(name)))
+
+
+@pytest.mark.parametrize("world", ["thread", "task"])
+def test_a_lease_that_expires_while_a_multi_lock_is_being_released_raises_no_error(
+    world: str, server: RedisServer, proxy: NewProxy, connect: Connect, name: str
+) -> None:
+    wire = proxy(server)
+    client = connect(wire.url, ttl=600, outage_timeout=1)
+    client.statistics()
+
+    def expire_last_lock(request: bytes) -> str:
+        if wire.is_call(request, "release"):
+            for hold in client._state.active_holds():
+                hold.deadline = now_seconds()
+        return LOSE
+
+    locks = {f"{name}/a": client, f"{name}/b": client}
+    hold_together(world, locks, lambda: setattr(wire, "rule", expire_last_lock))
+    wire.rule = lambda _request: None
+    assert lost_count(client) == 1  # The expiry is still logged and counted.
+
+
+def test_a_cancelled_detach_reports_no_loss(
+    server: RedisServer, proxy: NewProxy, connect: Connect, name: str
+) -> None:
+    """The heartbeat ends the hold, while a thread is still sending the request to detach it."""
+    wire = proxy(server)
+    client = connect(wire.url, ttl=600, socket_timeout=60)
+    client.statistics()
+
+    async def cancel_detach() -> None:
+        lock = fencedlock.asyncio.Lock(name, client=client)
+        await lock.acquire()
+        wire.rule = lambda request: HOLD if wire.is_call(request, "leave") else None
+        detaching = asyncio.ensure_future(lock.detach())
+        await asyncio.to_thread(wire.wait_for, lambda: wire.held)
+        wire.rule = lambda _request: None
+        detaching.cancel()
+        await asyncio.to_thread(eventually, lambda: is_free(client, name))
+        wire.cut()
+        threads = session_of(client._state).calls.threads_of(client._state.entry(name).bound)
+        await asyncio.to_thread(threads.shutdown)
+
+    asyncio.run(cancel_detach())
+    assert lost_count(client) == 0
 
 
 def test_the_second_attempt_does_not_use_another_silent_connection(

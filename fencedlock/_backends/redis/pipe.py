@@ -170,6 +170,8 @@ class Pipe:
         self._timer_at = _NEVER
         self._alive_at = 0.0
         """The local time at which the last answered request began, or the connection opened."""
+        self._heard_at = 0.0
+        """The local time at which data last arrived, or the connection opened."""
         self._probe_until = _NEVER
         """The local time by which the first request on a stale connection must get its reply."""
         self._closed = False
@@ -256,6 +258,7 @@ class Pipe:
                 data += self._sock.recv(_CHUNK_BYTES)
             if not data:
                 raise ConnectionResetError("Connection closed by server.")
+            self._heard_at = now_seconds()
             self._probe_until = _NEVER
             in_flight = self._in_flight
             # The fast path: exactly one reply, as in most reads.
@@ -352,6 +355,7 @@ class Pipe:
         self._descriptor = descriptor
         self._pending = getattr(wire.sock, "pending", None)
         self._alive_at = now_seconds()
+        self._heard_at = self._alive_at
         self._connections.progress.responded()
         while self._backlog:
             if self._backlog[0].is_open:
@@ -459,5 +463,5 @@ class Pipe:
             self._wake_by(next_at, now)
 
     def _was_silent_during(self, request: Request) -> bool:
-        """Return False if the connection was opened only shortly before the request timed out."""
-        return self._alive_at < (request.asked_at + request.give_up_at) / 2
+        """Return True if nothing has arrived in the second half of the request's timeout."""
+        return self._heard_at < (request.asked_at + request.give_up_at) / 2
