@@ -30,17 +30,33 @@ BEGIN
 END $$;
 
 -- Moves a full column released to the table releases, and trims the table. Returns an empty array.
+--
+-- Each overtaken grant gets a row of its own, and all other grants share one row. Rows of the same
+-- kind therefore never overlap, so the index finds the only one that may contain a given grant.
 CREATE OR REPLACE FUNCTION fencedlock.archive_v1(p_key text, p_released bigint[])
 RETURNS bigint[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     now_us bigint := fencedlock.now_v1();
     last_us bigint := (SELECT max(at_us) FROM fencedlock.releases WHERE key = p_key);
+    highest_grant bigint := (
+        SELECT last_grant FROM fencedlock.releases WHERE NOT is_overtaken AND key = p_key
+        ORDER BY last_grant DESC LIMIT 1
+    );
 BEGIN
     -- The lower bound skips the deleted rows that an old snapshot keeps in the index.
     DELETE FROM fencedlock.releases
     WHERE key = p_key
         AND at_us BETWEEN last_us - {RELEASES_KEPT_US} AND now_us - {RELEASES_KEPT_US};
-    INSERT INTO fencedlock.releases VALUES (p_key, greatest(now_us, last_us + 1), p_released);
+    -- The times must differ. They count down, because the next DELETE starts from the highest one.
+    INSERT INTO fencedlock.releases (key, at_us, released, last_grant, is_overtaken)
+    SELECT p_key, greatest(now_us, last_us + {RELEASES_PER_ROW}) + 1 - row_number() OVER (),
+        array_agg(one_grant), max(one_grant), overtaken_grant IS NOT NULL
+    FROM unnest(p_released) AS one_grant,
+        LATERAL (
+            SELECT CASE WHEN one_grant <= highest_grant THEN one_grant END AS overtaken_grant
+        ) AS classified
+    GROUP BY overtaken_grant
+    ON CONFLICT DO NOTHING;
     RETURN '{}';
 END $$;
 
@@ -61,7 +77,12 @@ CREATE OR REPLACE FUNCTION fencedlock.missing_hold_v1(l fencedlock.locks, p_gran
 RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF p_grant = ANY (l.released) OR EXISTS (
-        SELECT FROM fencedlock.releases WHERE key = l.key AND p_grant = ANY (released)
+        SELECT FROM (VALUES (false), (true)) AS kind (is_overtaken), LATERAL (
+            SELECT r.released FROM fencedlock.releases AS r
+            WHERE r.is_overtaken = kind.is_overtaken AND r.key = l.key AND r.last_grant >= p_grant
+            ORDER BY r.last_grant LIMIT 1
+        ) AS candidate
+        WHERE p_grant = ANY (candidate.released)
     ) THEN
         RETURN 'repeated';
     END IF;

@@ -97,12 +97,16 @@ CREATE TABLE IF NOT EXISTS fencedlock.waiters (
     UNIQUE (key, ticket)
 ) WITH (fillfactor = 50);
 
--- Earlier values of the column released of the table locks; see with_release_v1.
+-- The grants that have left the column released of the table locks; see archive_v1.
 CREATE TABLE IF NOT EXISTS fencedlock.releases (
     key text COLLATE "C",
     at_us bigint,
     released bigint[] NOT NULL,
-    PRIMARY KEY (key, at_us)
+    last_grant bigint NOT NULL,  -- the highest grant in released
+    is_overtaken boolean NOT NULL,  -- a higher grant had already been moved to this table
+    PRIMARY KEY (key, at_us),
+    -- If this index began with the key, the planner might also choose it to trim the table.
+    UNIQUE (is_overtaken, key, last_grant)
 );
 
 -- One row, with the progress of sweep_v1.
