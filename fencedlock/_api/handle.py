@@ -500,6 +500,7 @@ class Handle:
         holds = settings.entry.holds
         hold = holds[owner.id] if owner.id in holds else self.own_hold()
         hold.levels += released.levels[1:]
+        hold.innermost = released.innermost
         hold.replaces = released.replaces or released
         settings.entry.entered.set((hold.claim.id, hold.depth))
         settings.state.scheduler.sync_soon(hold)

@@ -176,12 +176,14 @@ class WriteLock(CallerOwnedLock):
         if hold is None:
             super().release()
             return
-        removed = hold.removed_levels
+        level = hold.innermost
         try:
             self._read.release()
-        finally:
-            if hold.removed_levels != removed:  # the other levels are the caller's own
+        except BaseException:
+            if level.is_removed:
                 hold.replaces = None
+            raise
+        hold.replaces = None  # the other levels are the caller's own
 
 
 class BaseRWLock(Primitive):

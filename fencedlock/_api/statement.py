@@ -22,7 +22,7 @@ from types import MethodType, TracebackType
 from typing import TYPE_CHECKING, Protocol
 
 from fencedlock._api.handle import Handle, HasHandle, handle_of
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import OUTERMOST_LEVEL, Hold
 from fencedlock._core.failures import add_as_note
 from fencedlock._core.leases import LeaseState
 from fencedlock._runtime.cancellation import Cancellation
@@ -60,7 +60,7 @@ class ExitWatch(Dropped):
     the hold only after the statement has ended.
     """
 
-    __slots__ = ("hold",)
+    __slots__ = ("hold", "interrupted", "manager_id")
 
     def entered(self, hold: Hold, dropped: Callable[[Dropped], None]) -> None:
         if self.__callback__ is dropped:
@@ -201,7 +201,7 @@ def acquire_and_finish(
     return True
 
 
-def leave(  # noqa: C901 - Interrupts: no call. The cleanup must stay in this function.
+def leave(
     lock: _BlockingLock,
     watches: list[Dropped],
     _kind: object,
@@ -220,11 +220,11 @@ def leave(  # noqa: C901 - Interrupts: no call. The cleanup must stay in this fu
     handle = lock._handle  # noqa: SLF001 - Interrupts: no call. This is handle_of(), inlined.
     entered = watches[0].hold if watches else None
     hold = None
-    removed = None  # the number of levels that were removed before this release, once it is known
+    level = None  # the level to release, once it is known
     is_done = False
     try:
         hold = handle.settings.entry.holds.get(handle.owner().id)
-        removed = 0 if hold is None else hold.removed_levels
+        level = OUTERMOST_LEVEL if hold is None else hold.innermost
         if hold is not None and hold is entered:
             lock.release()
         elif _has_detached(handle, entered, hold):
@@ -238,21 +238,17 @@ def leave(  # noqa: C901 - Interrupts: no call. The cleanup must stay in this fu
             lock.release()
         is_done = True
     except BaseException as ours:
-        is_unchanged = hold is not None and hold.removed_levels == removed
-        if (is_unchanged and handle.hold() is hold) or (removed is None and entered is None):
+        is_unchanged = hold is not None and level is not None and not level.is_removed
+        if (is_unchanged and handle.hold() is hold) or (level is None and entered is None):
             lock.release()  # an interrupt came before the release began
             is_done = True
         _post_if_not_owned(watches, ours)
         if not isinstance(ours, FencedLockError) or not add_as_note(ours, error):
             raise
     finally:
-        if watches and (is_done or (hold is not None and hold.removed_levels != removed)):
+        if watches and (is_done or (level is not None and level.is_removed)):
             watches[0].hold = None
             del watches[0]
-            if hold is not None and removed is not None:
-                # Interrupts: reentrant. If this statement runs inside the leave() of another one,
-                # that statement must not mistake this release for its own.
-                hold.removed_levels = removed
     if hold is not None and hold.transaction is not None:
         raise_if_rolled_back(in_doubt([hold], error), error)
 

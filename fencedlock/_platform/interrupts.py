@@ -108,6 +108,7 @@ How this is tested
 - ``tests/runtime/test_interrupts.py`` raises an exception at each point, and checks for leaks.
 - ``tests/runtime/test_second_interrupt.py`` does the same for a sample of the pairs of points.
 - ``tests/runtime/test_locking_in_signal_handlers_and_finalizers.py`` takes a lock at each point.
+- ``tests/runtime/test_handlers_that_lock_and_raise.py`` takes a lock, and then raises an exception.
 - ``tests/tools/stress_interrupts.py`` sends real signals, and is run by hand.
 
 If you add a way to hold a lock, add it to ``tests/runtime/ways_of_holding.py``.

@@ -63,6 +63,7 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
     except BaseException:  # Interrupts: finish later.
         try:
             del hold.levels[1]
+            hold.innermost = hold.innermost.below
         except IndexError:  # the heartbeat has just removed the outer level
             hold.state = _RELEASED
             state.scheduler.dropped(hold)

@@ -60,6 +60,10 @@ class Dropped(weakref.ref[partial[None]]):
 
     hold: Hold | None
     """The hold that the statement has entered and not yet left. The runtime only reads it."""
+    manager_id: int
+    """Identifies the statement's context manager, without keeping it alive."""
+    interrupted: Dropped | None
+    """The statement that the same caller was about to enter when this statement began."""
 
     def all_watches(self) -> list[Dropped]:
         """Return the list that keeps this reference alive. The statement must not have ended."""
@@ -77,7 +81,7 @@ class Dropped(weakref.ref[partial[None]]):
 class Caller(Owner):
     """A thread or a task: an owner that runs code, as opposed to a handle."""
 
-    __slots__ = ("_manager_id", "entering")
+    __slots__ = ("entering",)
 
     def __init__(self, holder: str, thread: Owner) -> None:
         super().__init__(next(_numbers), holder, thread)
@@ -86,22 +90,30 @@ class Caller(Owner):
 
         Only the thread or task itself changes it, so it needs no mutex.
         """
-        self._manager_id = 0
-        """Identifies the context manager of that statement, without keeping it alive."""
 
     def expect_statement(self, statement: Dropped, manager: object) -> None:
-        """Record that a ``with`` statement has looked up the ``__exit__`` of this manager."""
-        self._manager_id = id(manager)
+        """Record that a ``with`` statement has looked up the ``__exit__`` of this manager.
+
+        Interrupts: reentrant. The statement of a signal handler, or of a subclass's ``__enter__``,
+        may begin before the previous statement has been taken.
+        """
+        statement.manager_id = id(manager)
+        interrupted = self.entering
+        while interrupted is not None and interrupted() is None:  # it has ended without entering
+            interrupted = interrupted.interrupted
+        statement.interrupted = interrupted
         self.entering = statement
 
     def take_statement(self, manager: object) -> Dropped | None:
         """Return the statement that is entering this manager, if there is one, and forget it."""
-        if id(manager) != self._manager_id:
-            return None  # the __enter__ of a subclass may enter another lock first
         statement = self.entering
-        self.entering = None
         # The heartbeat may be about to read an ended statement, and would release its hold.
-        return None if statement is None or statement() is None else statement
+        while statement is not None and statement() is None:
+            statement = statement.interrupted
+        if statement is None or statement.manager_id != id(manager):
+            return None  # the __enter__ of a subclass may enter another lock first
+        self.entering = statement.interrupted
+        return statement
 
 
 class HasClaim(Protocol):

@@ -11,7 +11,6 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 
 import pytest
 
@@ -19,8 +18,8 @@ import fencedlock
 from tests.runtime import ways_of_holding
 from tests.runtime.ways_of_holding import PATIENCE_SECONDS, TTL_SECONDS, WAYS, Inner, Way, check
 from tests.support.fixture_types import Connect
-from tests.support.interrupts import Handler, Interrupt, TimeLimit, TwoInterrupts, exit_of_statement
-from tests.support.waiting import eventually, wait_for_heartbeat
+from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts, exit_of_statement
+from tests.support.waiting import wait_for_heartbeat
 
 EVERY_PAIR = bool(os.environ.get("FENCEDLOCK_EVERY_PAIR"))
 MAX_GAP = 15
@@ -111,32 +110,3 @@ def test_a_limited_call_does_not_share_the_permit_of_an_interrupted_call(
                 call(checks=True)
         if not interrupt.came:
             break
-
-
-@pytest.mark.parametrize("outer_levels", [0, 1])
-def test_a_handler_that_enters_the_lock_and_then_raises_leaves_the_depth_unchanged(
-    outer_levels: int, connect: Connect, name: str
-) -> None:
-    client = connect("memory://", ttl=TTL_SECONDS)
-    lock = client.RLock(name)
-
-    def hold() -> None:
-        with lock:
-            pass
-
-    def hold_and_raise() -> None:
-        hold()
-        raise TimeLimit
-
-    hold()
-    for _ in range(outer_levels):
-        lock.acquire()
-    for number in itertools.count(1):
-        handler = Handler(number, hold_and_raise)
-        with suppress(TimeLimit):
-            handler.run(hold)
-        if not handler.came:
-            break
-        eventually(lambda: lock.depth == outer_levels)
-    for _ in range(outer_levels):
-        lock.release()
