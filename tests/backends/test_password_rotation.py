@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import pickle
 import threading
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,7 +19,10 @@ import redis
 
 import fencedlock
 from fencedlock._api.client import realm_of, recipe_of
+from fencedlock._core.claims import Claim
 from fencedlock._core.passwords import MAX_LATE_CALLS, Password
+from fencedlock._runtime.client_state import ClientState
+from tests.support.actors import Actor
 from tests.support.any_server import any_kind_of
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import eventually, queue_up
@@ -140,6 +145,26 @@ def test_listeners_and_other_processes_get_the_password(
         queue_up(holder, "x", waiter)
         eventually(lambda: login.server.sql("SELECT 1 FROM fencedlock.waiters WHERE bell > 0"))
     assert waiter.answer()
+
+
+@pytest.mark.slow
+@on("postgresql", "redis", "etcd", "sentinel", "cluster", "quorum")
+def test_an_acquisition_that_cannot_log_in_leaves_nothing_to_withdraw(
+    login: Login, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claims: list[Claim] = []
+    register = ClientState.register
+
+    def record(state: ClientState, claim: Claim) -> None:
+        claims.append(claim)
+        register(state, claim)
+
+    monkeypatch.setattr(ClientState, "register", record)
+    for kind, password in itertools.product(("thread", "task"), ("wrong", SECRET.encode)):
+        with closing(Actor(kind, connect(login.url, password=password))) as actor:
+            with pytest.raises(fencedlock.BackendMisconfiguredError):
+                actor.do(actor.make("FairLock", "x").acquire)
+            assert not claims.pop().may_exist, (kind, password)
 
 
 @pytest.mark.slow

@@ -59,11 +59,16 @@ class Project:
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout + done.stderr
 
+    def has_schema(self) -> bool:
+        """Return True if the development database has the schema of fencedlock."""
+        with self.server.connect(dbname=self.name) as db:
+            return db.execute("SELECT to_regnamespace('fencedlock')").fetchall() != [(None,)]
+
     def lock_keys(self) -> list[str]:
         """Return the keys of the locks that were taken in the development database."""
+        if not self.has_schema():
+            return []
         with self.server.connect(dbname=self.name) as db:
-            if db.execute("SELECT to_regnamespace('fencedlock')").fetchall() == [(None,)]:
-                return []
             return [key for (key,) in db.execute("SELECT key FROM fencedlock.locks")]
 
 
@@ -218,6 +223,44 @@ class Simple(SimpleTestCase):
 def test_a_simpletestcase_cannot_lock_in_the_real_database(project: Project) -> None:
     assert "Ran 1 test" in project.run(WITHOUT_DATABASE, "test", "shop.models")
     assert project.lock_keys() == []
+
+
+REFUSED = """
+import atexit, threading
+
+CLIENT = fencedlock.connect("django://")
+
+class Simple(SimpleTestCase):
+    def refused(self):
+        return self.assertRaisesRegex(fencedlock.ConfigurationError, "has no test database")
+
+    def test_thread(self):
+        for lock in (CLIENT.RLock("a"), CLIENT.FairLock("b"), CLIENT.Semaphore("c", 2)):
+            with self.refused():
+                lock.acquire()
+
+    async def test_task(self):
+        for kind in (fencedlock.asyncio.Lock, fencedlock.asyncio.FairLock):
+            with self.refused():
+                await kind("d", client=CLIENT).acquire()
+
+@atexit.register
+def after_the_tests():  # Nothing is refused any more.
+    print("listens:", "fencedlock-listener" in [thread.name for thread in threading.enumerate()])
+    CLIENT.close()
+    print("database:", CLIENT._state.backend.django_database)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("test", ["test_thread", "test_task"])
+def test_a_refused_test_does_not_reach_the_real_database_later(test: str, project: Project) -> None:
+    output = project.run(REFUSED, "test", f"shop.models.Simple.{test}")
+    assert "Ran 1 test" in output
+    assert "Traceback" not in output
+    assert "listens: False" in output
+    assert "database: None" in output
+    assert not project.has_schema()
 
 
 WORKERS = """

@@ -25,7 +25,6 @@ from urllib.parse import unquote, urlsplit
 from fencedlock._backends.embedded import guardian
 from fencedlock._backends.redis.clients import RedisClient
 from fencedlock._backends.redis.redis_py import socket_of
-from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.sockets import make_poll, poll_within
@@ -88,13 +87,6 @@ class EmbeddedServer:
             def connect(self) -> None:
                 if socket_of(self) is not None:
                     return
-                try:
-                    self._start_and_connect()
-                except ConfigurationError as error:
-                    record_attempt(error, sent=False)
-                    raise
-
-            def _start_and_connect(self) -> None:
                 server.enter()
                 try:
                     super().connect()  # type: ignore[no-untyped-call]

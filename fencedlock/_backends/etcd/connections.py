@@ -33,7 +33,7 @@ from fencedlock._backends.etcd.message_types import (
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.etcd.round_trips import MIN_TRY_SECONDS, RoundTrips
 from fencedlock._backends.etcd.settings import Settings
-from fencedlock._core.failures import as_final, is_final, record_attempt, with_reason
+from fencedlock._core.failures import as_final, is_final, record_attempt, was_sent, with_reason
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
@@ -552,6 +552,9 @@ class Connections:
                 elif not self._has_changed(error, auth_token, forks) or now_seconds() >= give_up_at:
                     tries -= 1
                     self._raise_if_last(error, index, give_up_at if tries else 0.0, began_at, sent)
+            except BackendError as error:  # for example, from the password function
+                record_attempt(error, sent=sent > 0 and was_sent(error))
+                raise
             except ValueError as error:  # gRPC raises it if the channel was closed meanwhile
                 raise_if_handlers(error)
                 if forks == self._forks:
@@ -589,7 +592,7 @@ class Connections:
                 self._next_endpoint(index)
                 if give_up_at - now_seconds() >= MIN_TRY_SECONDS:
                     return
-                record_attempt(ours, sent=sent > 0 and not is_final(ours), asked_at=began_at)
+            record_attempt(ours, sent=sent > 0 and not is_final(ours), asked_at=began_at)
             raise ours from error
         finally:
             # An exception refers to the frames in its traceback. A local variable that refers to

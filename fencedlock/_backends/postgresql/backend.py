@@ -166,7 +166,7 @@ class PostgreSQLBackend(Backend):
         return ThreadCalls(self, threads)
 
     def listen(self, listener: Listener, timeout_seconds: float) -> None:
-        self._server.listening.open(listener, timeout_seconds)
+        self._server.listen(listener, timeout_seconds)
 
     def set_callbacks(
         self,

@@ -76,6 +76,12 @@ class Hosts:
         """True if the database has more than one host."""
         return len(self._order) > 1
 
+    def resolve(self) -> None:
+        """Choose the database of a ``django://`` client for good, or raise ConfigurationError."""
+        if self._resolve is not None and not self._order:
+            resolved = _split(self._resolve())
+            self._order = self._order or resolved  # Another thread may have been faster.
+
     def connect(self, *, was_reached: bool) -> Connection:
         """Return a connection to the primary.
 
@@ -83,9 +89,7 @@ class Hosts:
             BackendError: No host is a primary that can be reached.
             ConfigurationError: The target can't be resolved.
         """
-        if self._resolve is not None and not self._order:
-            resolved = _split(self._resolve())
-            self._order = self._order or resolved  # Another thread may have been faster.
+        self.resolve()
         if not self.are_several:
             return Connection.open(
                 self._order[0], self._timeout_seconds, self.progress, was_reached=was_reached

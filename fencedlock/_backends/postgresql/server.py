@@ -20,10 +20,10 @@ from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
-from fencedlock._core.backend import BackendSettings
+from fencedlock._core.backend import BackendSettings, Listener
 from fencedlock._core.failures import has_reason, is_final, record_attempt, was_sent
 from fencedlock._platform.clock import now_seconds
-from fencedlock.errors import BackendError, BackendUnavailableError
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 _READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
 
@@ -125,6 +125,15 @@ class Server:
         self.pool.leave_hosts_except(host)
         self.listening.leave_host()
 
+    def listen(self, listener: Listener, timeout_seconds: float) -> None:
+        """Start receiving notifications, unless the database is refused.
+
+        The listening thread must not be the one that chooses the database, because it may try
+        again after a test run has ended.
+        """
+        self._hosts.resolve()
+        self.listening.open(listener, timeout_seconds)
+
     def value(self, sql: str, timeout_seconds: float, start_by: float = math.inf) -> str:
         """Run one SELECT that needs no deadline, and return its value. See :meth:`ask`."""
         reply = self.ask(lambda _deadline_us: OWN_PATH + sql, timeout_seconds, start_by=start_by)
@@ -198,6 +207,7 @@ class Server:
 
         Raises:
             BackendError: The server has refused the request, or has not responded.
+            ConfigurationError: A ``django://`` URL leads to no database that may be used.
         """
         began_at = now_seconds()
         is_replayed = False
@@ -223,7 +233,7 @@ class Server:
                 if attempts == 0 or is_final(error):
                     record_attempt(error, sent=is_replayed, asked_at=began_at)
                     raise
-            except BackendError as error:
+            except FencedLockError as error:
                 record_attempt(error, sent=is_replayed)
                 raise
             finally:

@@ -349,8 +349,7 @@ class Connections:
                     self._callbacks.on_failure()
                     return _Retry(now, now + timeout_seconds, attempts - 1)
             ours = self.refusal(error)
-            if isinstance(ours, BackendUnavailableError):
-                record_attempt(ours, sent=sent > 0, asked_at=began_at)
+            record_attempt(ours, sent=sent > 0, asked_at=began_at)
             raise ours from (None if ours is error else error)
         finally:
             # A local variable that refers to the error would form a cycle with its traceback, which

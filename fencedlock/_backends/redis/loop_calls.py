@@ -32,7 +32,7 @@ from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.failures import was_sent
 from fencedlock._core.responses import ClaimResponse, Gone, ReleaseResponse
 from fencedlock._platform.clock import now_seconds
-from fencedlock.errors import BackendUnavailableError, FencedLockError
+from fencedlock.errors import FencedLockError
 
 _DRAIN_POLL_SECONDS = 0.005
 
@@ -91,7 +91,7 @@ class RedisLoopCalls:
                 return Gone()
             try:
                 reply, sent = await self._call(make, timeout_seconds)
-            except BackendUnavailableError as error:
+            except FencedLockError as error:
                 if not was_sent(error):
                     backend_state.settled(before_us)
                 raise

@@ -407,14 +407,12 @@ class Pipe:
     def _fail(requests: deque[Request], error: BaseException) -> None:
         """Deliver this error to the requests, and remove them from the queue."""
         for request in list(requests):  # A recipient may add its retry to the queue.
-            if isinstance(error, BackendUnavailableError):
+            if isinstance(error, FencedLockError):
                 # Each request gets its own copy, because its caller modifies the error.
                 own = copy.copy(error)
                 own.__cause__ = error.__cause__
                 record_attempt(own, sent=request.sent > 0, asked_at=request.asked_at)
                 request.deliver(own)
-            elif isinstance(error, FencedLockError):
-                request.deliver(error)
             else:
                 request.deliver(
                     BackendUnavailableError(f"can't connect to the lock server: {error!r}")
