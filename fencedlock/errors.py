@@ -229,8 +229,9 @@ class WouldDeadlockError(FencedLockError, RuntimeError):
 class ConfigurationError(FencedLockError, ValueError):
     """A setting or an argument is missing or invalid.
 
-    This exception is also raised if you use a closed client, or a feature that the server does not
-    support. The message says what to change.
+    This exception is also raised if you use a closed client or a feature that the server does not
+    support, or if a ``__del__`` method uses a lock while the interpreter shuts down. The message
+    says what to change.
     """
 
 

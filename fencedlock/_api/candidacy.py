@@ -7,6 +7,7 @@ An election is a fair, exclusive lock whose holder has a label. Decision 20 give
 from __future__ import annotations
 
 import os
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -28,7 +29,7 @@ from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.log import logger
-from fencedlock._platform.process import reset_if_forked
+from fencedlock._platform.process import finalizing_error, reset_if_forked
 from fencedlock._runtime.acquiring import raise_if_client_closed
 from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.loss import lost_error
@@ -323,6 +324,8 @@ class Candidacy(Generic[_Term]):
     @contextmanager
     def running(self) -> Iterator[Run]:
         """Register a call of ``run`` for the duration of a ``with`` statement."""
+        if sys.is_finalizing():
+            raise finalizing_error(self._spec.name)
         run = Run()
         try:
             self._runs.add(run)

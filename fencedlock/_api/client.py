@@ -189,6 +189,7 @@ class Client:
         Returns:
             A new lock object. The lock is not acquired yet.
         """
+        self._state.raise_if_closed()
         from fencedlock._api.locks import RLock
 
         return RLock(name, client=self, **options)
@@ -204,6 +205,7 @@ class Client:
         Returns:
             A new lock object. The lock is not acquired yet.
         """
+        self._state.raise_if_closed()
         from fencedlock._api.locks import Lock
 
         return Lock(name, client=self, **options)
@@ -219,6 +221,7 @@ class Client:
         Returns:
             A new lock object. The lock is not acquired yet.
         """
+        self._state.raise_if_closed()
         from fencedlock._api.locks import FairLock
 
         return FairLock(name, client=self, **options)
@@ -237,6 +240,7 @@ class Client:
         Returns:
             A new semaphore object.
         """
+        self._state.raise_if_closed()
         from fencedlock._api.semaphore import Semaphore
 
         return Semaphore(name, value, client=self, **options)
@@ -255,6 +259,7 @@ class Client:
         Returns:
             A new semaphore object.
         """
+        self._state.raise_if_closed()
         from fencedlock._api.semaphore import BoundedSemaphore
 
         return BoundedSemaphore(name, value, client=self, **options)
@@ -272,6 +277,7 @@ class Client:
         Returns:
             A new read-write lock object.
         """
+        self._state.raise_if_closed()
         from fencedlock._api.rwlock import RWLock
 
         return RWLock(name, client=self, **options)
@@ -291,6 +297,7 @@ class Client:
         Returns:
             A new election object, which is not campaigning yet.
         """
+        self._state.raise_if_closed()
         from fencedlock._api.election import Election
 
         return Election(name, candidate=candidate, client=self, **options)

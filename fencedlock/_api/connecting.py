@@ -48,6 +48,7 @@ from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.log import logger
 from fencedlock._platform.process import (
     SHUTDOWN_SIGNALS,
+    finalizing_error,
     in_child,
     reset_if_forked,
     unlock_in_child,
@@ -256,6 +257,8 @@ def _connecting(target: Any, settings: Settings) -> Callable[[], Client]:
 
     The environment is read now, because a later change must not move the locks.
     """
+    if sys.is_finalizing():
+        raise finalizing_error()
     target = _url_from_environment() if target is None else unwrapped(target)
     if isinstance(target, str) and target and target == os.environ.get(URL_VARIABLE):
         return partial(_connect_to_environment, _our_variables(), settings)
@@ -558,6 +561,8 @@ def default_client() -> Client:
     client = _default
     if client is not None and not client.closed:
         return client  # without the mutex, because every outermost acquisition comes here
+    if sys.is_finalizing():
+        raise finalizing_error()
     with _mutex:
         if _default is not None and not _default.closed:
             return _default

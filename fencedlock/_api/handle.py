@@ -14,6 +14,7 @@ A lock that was created without a client moves with the route of its name (see `
 
 from __future__ import annotations
 
+import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -320,6 +321,8 @@ class Handle:
 
     def _who_else(self) -> str:
         """Describe the other owner in this process that holds the lock, for an error message."""
+        if sys.is_finalizing():
+            return ": the interpreter is shutting down. Use atexit instead of __del__"
         held = self.hold_in_process()
         if held is None:
             latest = self.settings.latest
@@ -556,6 +559,8 @@ class CallerOwned(Handle):
     def hold(self) -> Hold | None:
         hold = super().hold()
         if self.route is None or (hold and self.route.covers(self.settings.state, hold)):
+            return hold
+        if sys.is_finalizing():  # the lock can't move any more
             return hold
         self.bind()  # the caller may hold the lock through another object, in a newer client
         return super().hold()

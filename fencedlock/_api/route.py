@@ -9,12 +9,13 @@ one lock. For example, ``@exclusive`` creates a new lock object for each call.
 
 from __future__ import annotations
 
+import sys
 import weakref
 
 from fencedlock._api.client import Client, state_of
 from fencedlock._api.connecting import default_client, existing_default_client
 from fencedlock._core.claims import Hold
-from fencedlock._platform.process import in_child, initialized, reset_if_forked
+from fencedlock._platform.process import finalizing_error, in_child, initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._token import split_slot
@@ -47,8 +48,10 @@ class Route:
             pin: A key to add to :attr:`pins` in the same step.
 
         Raises:
-            ConfigurationError: There is no default client.
+            ConfigurationError: There is no default client, or the interpreter is finalizing.
         """
+        if sys.is_finalizing():
+            raise finalizing_error(self._name)
         if not initialized[0]:
             reset_if_forked()
         default = default_client()
@@ -101,6 +104,8 @@ _routes: weakref.WeakValueDictionary[str, Route] = weakref.WeakValueDictionary()
 
 def route_of(name: str) -> Route:
     """Return the route of a name. It lasts for as long as somebody refers to it."""
+    if sys.is_finalizing():
+        raise finalizing_error(name)
     if not initialized[0]:
         reset_if_forked()
     created = Route(name)

@@ -174,3 +174,17 @@ def _after_fork_in_child() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork_in_child)
+
+
+def finalizing_error(lock: str | None = None) -> ConfigurationError:
+    """Return the error for a call that is made while ``sys.is_finalizing()`` is true.
+
+    The exit handlers have run by then. Imports fail and other threads are stopped for good, so a
+    request could not be sent, and a mutex may never be released.
+    """
+    subject = "a lock" if lock is None else f"lock {lock!r}"
+    return ConfigurationError(
+        f"can't use {subject} while the interpreter is shutting down: move this work from __del__ "
+        "to a function that you register with atexit",
+        lock=lock,
+    )

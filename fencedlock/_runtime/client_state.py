@@ -6,6 +6,7 @@ The operations on this state are functions in the modules above this one, such a
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -24,7 +25,7 @@ from fencedlock._platform.greenlets import current_greenlet_id
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.liveness import identity
 from fencedlock._platform.log import logger, warn
-from fencedlock._platform.process import initialized
+from fencedlock._platform.process import finalizing_error, initialized
 from fencedlock._platform.threads import SharedWeakSet
 from fencedlock._runtime.callbacks import BindCallback, Callbacks, CallbackThreads
 from fencedlock._runtime.local_queues import LocalQueues
@@ -200,7 +201,9 @@ class ClientState:
         self.has_ended = True
 
     def raise_if_closed(self) -> None:
-        """Raise ConfigurationError if the client is closed."""
+        """Raise ConfigurationError if the client is closed, or the interpreter is finalizing."""
+        if sys.is_finalizing():
+            raise finalizing_error()
         if self.closed:
             raise ConfigurationError("this client is closed: call connect() to create a new client")
 

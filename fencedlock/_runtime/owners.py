@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from fencedlock._core.claims import Claim, Hold, Owner
 from fencedlock._platform.ids import text_of
 from fencedlock._platform.interrupts import raise_if_handlers
-from fencedlock._platform.process import in_child
+from fencedlock._platform.process import finalizing_error, in_child
 from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -345,6 +345,8 @@ def raise_if_no_task(name: str) -> None:
     loop = _get_running_loop()
     task = None if loop is None else _current_task(loop)
     if task is None or _python_tasks.get(loop, task) is not task:
+        if sys.is_finalizing():  # asyncio can't be found any more
+            raise finalizing_error(name)
         raise ConfigurationError(
             f"can't acquire lock {name!r}, because asyncio.current_task() does not return the "
             "calling task: await the call in an asyncio task. If you use nest-asyncio on Python "

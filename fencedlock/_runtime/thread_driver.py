@@ -17,6 +17,7 @@ from fencedlock._core.responses import ClaimResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import wait_without_mutexes
+from fencedlock._platform.process import finalizing_error
 from fencedlock._platform.threads import is_service_thread
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
@@ -62,7 +63,7 @@ _LOST = LeaseState.LOST
 _RELEASED = LeaseState.RELEASED
 
 
-def acquire(
+def acquire(  # noqa: C901 - the checks are inlined, because every acquisition runs them
     settings: HandleSettings,
     owner: Owner,
     timeout_seconds: float,
@@ -76,6 +77,8 @@ def acquire(
     state = settings.state
     name = settings.entry.name
     raise_if_patched_too_late()
+    if sys.is_finalizing():
+        raise finalizing_error(name)
     if state.at_exit:
         raise_if_ended(state, name, None)
     elif state.closed:

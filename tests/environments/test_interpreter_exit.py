@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -13,7 +15,8 @@ import pytest
 
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from tests.environments.exiting import KINDS
-from tests.support.fixture_types import Connect, NewServer
+from tests.support.any_server import SLOW_POSTGRESQL
+from tests.support.fixture_types import Connect, NewServer, ServerOf
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer, free_port
 from tests.support.waiting import eventually
@@ -30,6 +33,28 @@ def test_an_atexit_handler_can_acquire_a_lock(
     running.expect("flushed")
     running.end()
     assert lock_server.leftovers(name) == set()
+
+
+@pytest.fixture(params=["memory", "redis", "etcd", SLOW_POSTGRESQL])
+def url(request: pytest.FixtureRequest, server_of: ServerOf) -> str:
+    return "memory://" if request.param == "memory" else server_of(request.param).url
+
+
+@pytest.mark.parametrize("history", ["used", "unused", "closed"])
+def test_a_finalizer_at_the_interpreters_end_gets_one_error_that_advises_atexit(
+    history: str, url: str, name: str
+) -> None:
+    command = [sys.executable, "-m", "tests.environments.finalizing", url, name, history]
+    root = Path(__file__).parents[2]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=root, check=True)
+    assert "Traceback" not in done.stderr
+    outcomes = dict(line.split(": ", 1) for line in done.stdout.splitlines())
+    for quiet in ("generator", "close", "loop"):
+        assert outcomes.pop(quiet) == "returned None"
+    assert re.match(r"(NotOwned|Configuration)Error, context None.*atexit", outcomes.pop("release"))
+    assert outcomes
+    for label, outcome in outcomes.items():
+        assert re.match("ConfigurationError, context None.*atexit", outcome), label
 
 
 @pytest.mark.slow
