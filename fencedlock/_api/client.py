@@ -495,6 +495,9 @@ class Client:
         contacting the server. This method waits until they can no longer do so, which takes up to
         1.25 seconds.
 
+        On Redis, the floor sinks if the server's clock is set back before the lock's next
+        acquisition.
+
         Warning:
             Call this method by hand, and never from a handler for ``StaleTokenError``. A handler
             would also run when the fence has correctly rejected an old holder, and would help that

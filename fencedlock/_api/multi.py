@@ -82,8 +82,9 @@ class BaseMultiLock(Generic[_Lock]):
         """Acquire all the locks in a ``with`` or ``async with`` statement, with a timeout.
 
         Args:
-            timeout: The maximum total time to wait, in seconds or as a ``timedelta``. 0 means try
-                once without waiting.
+            timeout: The maximum total time to wait for busy locks, in seconds or as a
+                ``timedelta``. Acquiring free locks can take longer. 0 means try once without
+                waiting.
 
         Returns:
             A new ``MultiLock`` of the same locks, to use as the context manager.
@@ -204,8 +205,9 @@ class MultiLock(WithStatement, BaseMultiLock[BlockingLock]):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum total time to wait, in seconds or as a ``timedelta``. 0 means try
-                once without waiting. The default, -1, waits forever.
+            timeout: The maximum total time to wait for busy locks, in seconds or as a
+                ``timedelta``. Acquiring free locks can take longer. 0 means try once without
+                waiting. The default, -1, waits forever.
             cancel: A :class:`~fencedlock.Cancellation` that lets another thread interrupt the wait.
                 Defaults to None.
 

@@ -70,8 +70,9 @@ class MultiLock(BaseMultiLock[TaskLock]):
 
         Args:
             blocking: If False, try once and do not wait. Defaults to True.
-            timeout: The maximum total time to wait, in seconds or as a ``timedelta``. 0 means try
-                once without waiting. The default, -1, waits forever.
+            timeout: The maximum total time to wait for busy locks, in seconds or as a
+                ``timedelta``. Acquiring free locks can take longer. 0 means try once without
+                waiting. The default, -1, waits forever.
 
         Returns:
             A coroutine that returns True if all the locks were acquired, or False if a lock was
