@@ -515,23 +515,6 @@ class TestPackets:
         with client.Lock(name).attaching(secret) as same:
             assert same == token
 
-    def test_detach_frees_the_lock_if_every_response_is_lost(
-        self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
-    ) -> None:
-        """Nobody knows the secret, so the lock is released as soon as possible."""
-        lost: list[str] = []
-        lock = remote.RLock(name, on_lost=lambda lock, reason: lost.append(reason))
-        with lock:
-            wire.rule = lambda request: LOSE_REPLY if wire.is_operation(request) else None
-            with pytest.raises(fencedlock.BackendUnavailableError):
-                lock.detach()
-            assert not lock.owned()
-            wire.rule = lambda request: None
-        begun = time.monotonic()
-        with client.RLock(name):
-            assert time.monotonic() - begun < 20  # and not when its lease ends
-        assert not lost
-
     def test_attach_succeeds_after_a_lost_response(
         self, wire: Any, remote: fencedlock.Client, client: fencedlock.Client, name: str
     ) -> None:

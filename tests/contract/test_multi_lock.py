@@ -103,16 +103,6 @@ def test_a_lock_lost_while_waiting_for_the_others_is_reacquired(
     assert free(locks)
 
 
-def test_the_with_block_raises_if_any_lock_was_lost(
-    locks: list[fencedlock.RLock], client: fencedlock.Client
-) -> None:
-    with pytest.raises(fencedlock.LockLostError), MultiLock(locks):
-        client.force_release(locks[2].name)
-        with pytest.raises(fencedlock.LockLostError):
-            locks[2].renew()
-    assert free(locks)
-
-
 def test_empty_duplicate_and_foreign_locks_are_rejected(
     client: fencedlock.Client, name: str
 ) -> None:

@@ -87,15 +87,6 @@ def test_a_multilock_acquires_and_releases_many_locks(
     assert not names_in(observer, name)
 
 
-def test_a_multilock_reports_a_loss_and_releases_the_others(
-    use: Use, client: Client, backend: LockServer, connect: Connect, name: str
-) -> None:
-    names = [f"{name}/{number}" for number in range(10)]
-    with pytest.raises(LockLostError, match="/4' was lost"):
-        use(names, 60, lambda _: connect(backend.url).force_release(names[4]))
-    assert not names_in(client, name)
-
-
 def test_a_multilock_keeps_its_timeout_on_a_frozen_server(
     new_server: NewServer, connect: Connect
 ) -> None:

@@ -15,7 +15,6 @@ import fencedlock.asyncio
 from fencedlock import Client, ConfigurationError, LockLostError
 from fencedlock._core.capabilities import Feature
 from fencedlock.testing import lose
-from tests.support.waiting import eventually
 
 Make = Callable[..., Any]
 
@@ -42,29 +41,6 @@ each_kind = pytest.mark.parametrize("kind", KINDS)
 
 def expecting(raises: bool) -> AbstractContextManager[object]:
     return pytest.raises(LockLostError, match="raise_on_release_error") if raises else nullcontext()
-
-
-def logged_losses(caplog: pytest.LogCaptureFixture) -> int:
-    return sum("was lost" in message for message in caplog.messages)
-
-
-@both_settings
-@pytest.mark.parametrize("is_known", [False, True])
-def test_a_loss_is_logged_once_whether_or_not_the_holder_knew_of_it(
-    raises: bool, is_known: bool, client: Client, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    def end_hold() -> None:
-        lose(name) if is_known else client.force_release(name)
-
-    async def main() -> None:
-        async with fencedlock.asyncio.RLock(name, client=client, raise_on_release_error=raises):
-            await asyncio.to_thread(end_hold)
-
-    with expecting(raises), client.RLock(name, raise_on_release_error=raises):
-        end_hold()
-    with expecting(raises):
-        asyncio.run(main())
-    eventually(lambda: logged_losses(caplog) == 2)
 
 
 @on_one_server

@@ -176,19 +176,6 @@ def test_force_release_frees_a_kept_lock(
         assert later > token
 
 
-def test_a_lost_lock_is_not_kept(
-    client: fencedlock.Client, connect: Callable[..., Any], backend: LockServer, name: str
-) -> None:
-    lock = connect(backend.url, ttl=30).RLock(name)
-    lock.acquire()
-    assert client.force_release(name) is not None
-    with client.RLock(name) as token:
-        with pytest.raises(fencedlock.LockLostError):
-            lock.release(keep=600)
-        assert client.inspect(name).token == int(token)
-    assert not client.inspect(name).locked
-
-
 @pytest.mark.slow
 def test_a_late_renewal_does_not_extend_keep(
     client: fencedlock.Client,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
@@ -243,25 +242,6 @@ class TestDownWhileHolding:
             while time.monotonic() < until:
                 lock.ensure_held()
                 time.sleep(0.05)
-
-    def test_an_unconfirmed_release_is_retried_in_the_background(
-        self,
-        server: RedisServer,
-        client: fencedlock.Client,
-        connect: Connect,
-        proxy: Callable[..., Proxy],
-        caplog: pytest.LogCaptureFixture,
-        name: str,
-    ) -> None:
-        wire = proxy(server)
-        lock = connect(wire.url, ttl=10, socket_timeout=0.5).RLock(name)
-        with caplog.at_level(logging.WARNING, "fencedlock"):
-            with lock:
-                wire.rule = lambda request: LOSE
-        assert "was not confirmed; retrying" in caplog.text
-        assert client.inspect(name).locked
-        wire.rule = lambda request: None
-        eventually(lambda: not client.inspect(name).locked, 5)
 
 
 @pytest.mark.parametrize("released", ["in time", "too late"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +76,16 @@ def end_server(server: LockServer) -> None:
         server.close()
     else:
         server.kill()
+
+
+def restart_empty(server: LockServer) -> None:
+    """Kill a server, and start it again without its data."""
+    server.kill()
+    if isinstance(server, EtcdServer):
+        shutil.rmtree(server.folder / "data")
+    elif isinstance(server, PostgreSQLLockServer | PgBouncerServer):
+        server.erase()
+    server.start()
 
 
 def shared_server(servers: dict[str, LockServer], folder: Path, kind: str) -> Any:

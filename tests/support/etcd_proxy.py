@@ -16,7 +16,7 @@ import pytest
 
 from fencedlock._backends.etcd.entries import read_value
 from fencedlock._backends.etcd.messages import MOD, messages
-from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
+from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY, LOSE_REPLY_AND_CUT
 
 if TYPE_CHECKING:
     import grpc
@@ -116,10 +116,10 @@ class EtcdProxy:
             if fate in (HOLD, HOLD_AND_CUT):
                 self.held.append((None, request))
             self.arrived.notify_all()
-        if fate == HOLD_AND_CUT:
-            context.abort(grpc.StatusCode.UNAVAILABLE, "cut")
-        if fate == LOSE_REPLY:
+        if fate in (LOSE_REPLY, LOSE_REPLY_AND_CUT):
             self._pass_on(request, 10)
+        if fate in (HOLD_AND_CUT, LOSE_REPLY_AND_CUT):
+            context.abort(grpc.StatusCode.UNAVAILABLE, "cut")
         if fate in (HOLD, LOSE, LOSE_REPLY):
             while context.is_active() and cuts == self._cuts and not self._ended.wait(0.02):
                 pass

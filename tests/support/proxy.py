@@ -4,7 +4,8 @@ The bytes that a client sends at once count as one request, because our client s
 batch with one write. A test sets ``rule``, which gets each request and returns what happens to it:
 ``None`` (pass on), ``LOSE_REPLY`` (pass on, but swallow the reply), ``LOSE`` (swallow), ``HOLD``
 (keep until :meth:`Proxy.deliver`) or ``HOLD_AND_CUT`` (the same, and close the connection to the
-client). If it returns bytes, these are the reply, and the server gets no request.
+client). ``LOSE_REPLY_AND_CUT`` closes that connection when the reply arrives. If the rule returns
+bytes, these are the reply, and the server gets no request.
 
 ``reply_rule`` does the same for replies of the server. ``SPLIT`` passes the first bytes on and
 keeps the others until :meth:`Proxy.deliver_replies`.
@@ -25,6 +26,7 @@ from queue import SimpleQueue
 from fencedlock._backends.redis.scripts import Script, scripts_of
 
 LOSE_REPLY = "lose reply"
+LOSE_REPLY_AND_CUT = "lose reply and cut"
 LOSE = "lose"
 HOLD = "hold"
 HOLD_AND_CUT = "hold and cut"
@@ -52,6 +54,7 @@ class Proxy:
         self.arrived = threading.Condition()
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
         self._deaf: set[socket.socket] = set()
+        self._cut_at_reply: set[socket.socket] = set()
         self._forgotten: set[socket.socket] = set()
         self._swallowed = 0
         self._acceptor = threading.Thread(target=self._accept, daemon=True)
@@ -180,9 +183,11 @@ class Proxy:
                     hang_up(client)
                 if fate == LOSE_REPLY:
                     self._deaf.add(server)
+                if fate == LOSE_REPLY_AND_CUT:
+                    self._cut_at_reply.add(server)
                 if fate == LOSE:  # nothing can arrive after lost bytes of the same connection
                     self._forgotten.add(client)
-                if fate in (None, LOSE_REPLY):
+                if fate in (None, LOSE_REPLY, LOSE_REPLY_AND_CUT):
                     server.sendall(request)
                 if isinstance(fate, bytes):
                     client.sendall(fate)
@@ -194,6 +199,8 @@ class Proxy:
             for reply in self._arrivals(server):
                 if client in self._forgotten:
                     continue
+                if server in self._cut_at_reply:
+                    break
                 fate = self.reply_rule(reply)
                 if server in self._deaf:
                     with self.arrived:
