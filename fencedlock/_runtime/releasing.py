@@ -22,8 +22,9 @@ from typing import TypeAlias
 from fencedlock._core.backend import LoopCalls
 from fencedlock._core.claims import Hold
 from fencedlock._core.failures import is_final
+from fencedlock._core.info import Detail
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState, lost_before_release
-from fencedlock._core.responses import ReleaseResponse, confirms_release
+from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, confirms_release
 from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.log import logger
@@ -230,9 +231,8 @@ def release_in_background(state: ClientState, hold: Hold) -> None:
     """Have the heartbeat complete a release, or undo a detachment, that was cut short."""
     forget(state, hold)
     if hold.is_detached:
-        # In a batch, the server knows the hold by the first token until it has been detached.
-        for token in sorted({hold.server_token, hold.token}):
-            _clean_up(state, hold, partial(hold.bound.force_release, token))
+        lock = lock_for_on_lost(state, hold)
+        _clean_up(state, hold, partial(_undo_detachment, state, hold, lock))
         logger.warning("lock %r could not be detached, and is being released", hold.bound.name)
     elif not hold.is_settled:
         release_later(state, hold)
@@ -246,6 +246,20 @@ def release_later(state: ClientState, hold: Hold) -> None:
 def _retry(state: ClientState, hold: Hold, _kept_alive: object, timeout_seconds: float) -> None:
     hold.sending_release()
     _read_late_response(state, hold, hold.bound.release(hold, timeout_seconds))
+
+
+def _undo_detachment(
+    state: ClientState, hold: Hold, _kept_alive: object, timeout_seconds: float
+) -> None:
+    """End a hold whether or not it was detached. If it is already gone, it had been lost."""
+    # In a batch, the server knows the hold by the first token until it has been detached.
+    tokens = sorted({hold.server_token, hold.token})
+    if not hold.is_settled and now_seconds() < hold.closed_until:
+        info = hold.bound.inspect(timeout_seconds, Detail.LOCK_HOLDER)
+        exists = info.locked and info.token in tokens
+        _read_late_response(state, hold, RELEASED if exists else NotOurs())
+    for token in tokens:
+        hold.bound.force_release(token, timeout_seconds)
 
 
 def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
