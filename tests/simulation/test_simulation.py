@@ -5,7 +5,10 @@
 
 from __future__ import annotations
 
+import itertools
+import json
 import os
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +17,7 @@ pytest.importorskip("greenlet", reason="greenlet is not installed")
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
 from tests.simulation.simulation_command import simulation
+from tests.tools.faults.history import Event, History
 from tests.tools.faults.plants import OF_ONE_SERVER
 from tests.tools.simulation import etcd_plants
 
@@ -53,6 +57,19 @@ def test_simulated_runs_have_no_violations(system: str, runs: str) -> None:
     done = simulation(*system.split(), *runs.split(), "--model")
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_a_skipped_fault_is_not_recorded(tmp_path: Path) -> None:
+    """Each of these faults is skipped while another one is in progress."""
+    file = tmp_path / "history.jsonl"
+    done = simulation(
+        *("redis", "--seed", "1", "--runs", "1", "--seconds", "5", "--history", str(file)),
+        *("--nemeses", "restart-server,wipe-server,fail-over", "--lease", "0.2", "--threads", "0"),
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    faults = History([Event(*json.loads(line)) for line in file.read_text().splitlines()]).faults
+    assert len({fault.name for fault in faults}) == 3
+    assert all(one.healed <= later.begun for one, later in itertools.pairwise(faults))
 
 
 @pytest.mark.slow

@@ -432,13 +432,7 @@ def silent_losses(history: History, bounds: Bounds) -> Found:
     A hold is known to be lost after a restart without data, after its forced release, and after a
     later grant. A holder whose release got no response has a warning, and knows of the doubt.
     """
-    # A wipe does nothing if it finds the server already down.
-    restarts = Windows(fault for fault in history.faults if fault.name == "restart-server")
-    wipes = [
-        fault
-        for fault in history.faults
-        if fault.name == "wipe-server" and not restarts.meet(fault.begun, fault.begun)
-    ]
+    wipes = [fault for fault in history.faults if fault.name == "wipe-server"]
     splitting = Windows(fault for fault in history.faults if fault.name in SPLITTING)
     reviving = _reviving(history)
     for holds in _by_lock(history.holds).values():

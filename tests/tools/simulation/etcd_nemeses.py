@@ -12,8 +12,10 @@ if TYPE_CHECKING:
     from tests.tools.simulation.run import Run
 
 
-def _freeze(members: list[Member]) -> Damage:
+def _freeze(members: list[Member]) -> Damage | None:
     frozen = [member for member in members if member.is_healthy]
+    if not frozen:
+        return None
     for member in frozen:
         member.freeze()
 
@@ -25,8 +27,10 @@ def _freeze(members: list[Member]) -> Damage:
     return EVERYBODY, thaw
 
 
-def _kill(members: list[Member]) -> Damage:
+def _kill(members: list[Member]) -> Damage | None:
     killed = [member for member in members if not member.is_down]
+    if not killed:
+        return None
     for member in killed:
         member.kill()
 
@@ -37,30 +41,29 @@ def _kill(members: list[Member]) -> Damage:
     return EVERYBODY, start
 
 
-def freeze_member(run: Run, rng: random.Random) -> Damage:
+def freeze_member(run: Run, rng: random.Random) -> Damage | None:
     return _freeze([rng.choice(run.server.members)])
 
 
-def freeze_leader(run: Run, _rng: random.Random) -> Damage:
+def freeze_leader(run: Run, _rng: random.Random) -> Damage | None:
     leader = run.server.leader
     return _freeze([] if leader is None else [leader])
 
 
-def freeze_majority(run: Run, rng: random.Random) -> Damage:
+def freeze_majority(run: Run, rng: random.Random) -> Damage | None:
     return _freeze(rng.sample(run.server.members, 2))
 
 
-def kill_member(run: Run, rng: random.Random) -> Damage:
+def kill_member(run: Run, rng: random.Random) -> Damage | None:
     return _kill([rng.choice(run.server.members)])
 
 
-def restart_cluster(run: Run, _rng: random.Random) -> Damage:
+def restart_cluster(run: Run, _rng: random.Random) -> Damage | None:
     return _kill(run.server.members)
 
 
-def change_leader(run: Run, _rng: random.Random) -> Damage:
-    run.server.change_leader()
-    return EVERYBODY, nothing
+def change_leader(run: Run, _rng: random.Random) -> Damage | None:
+    return (EVERYBODY, nothing) if run.server.change_leader() else None
 
 
 NEMESES: dict[str, SimulatedNemesis] = {

@@ -207,11 +207,13 @@ class Cluster:
         self._lead(self.world.rng.choice([each for each in self.members if each.is_healthy]))
         self.go_on()
 
-    def change_leader(self) -> None:
-        """Let another healthy member lead."""
+    def change_leader(self) -> bool:
+        """Let another healthy member lead. Return False if none can."""
         others = [each for each in self.members if each.is_healthy and each is not self.leader]
-        if others and self._has_majority():
-            self._lead(self.world.rng.choice(others))
+        if not (others and self._has_majority()):
+            return False
+        self._lead(self.world.rng.choice(others))
+        return True
 
     def _lead(self, member: Member) -> None:
         self.leader = member

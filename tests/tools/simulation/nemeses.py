@@ -1,7 +1,9 @@
 """Nemeses (faults) for any kind of simulated server.
 
 The ``deed`` of a nemesis injects the fault at once. It returns the affected processes, and a
-function that undoes the fault.
+function that undoes the fault. It returns None if it has done nothing, for example because the
+server is already down. The rules draw conclusions from each recorded fault, so a skipped fault
+is not recorded.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class SimulatedNemesis:
     """One way to break things: its deed returns who will suffer, and what heals it."""
 
     name: str
-    deed: Callable[[Run, random.Random], Damage]
+    deed: Callable[[Run, random.Random], Damage | None]
     leases: tuple[float, float]
     """The shortest and the longest time that it lasts, in leases."""
     breaks_exclusion: bool = False
@@ -49,8 +51,12 @@ def freeze_client(run: Run, rng: random.Random) -> Damage:
     return [process.name], process.thaw
 
 
-def fork_client(run: Run, rng: random.Random) -> Damage:
-    run.fork(rng.randrange(len(run.slots)))
+def fork_client(run: Run, rng: random.Random) -> Damage | None:
+    slot = rng.randrange(len(run.slots))
+    parent = run.slots[slot]
+    if parent.client is None or parent.process.is_frozen:
+        return None
+    run.fork(slot)
     return [], nothing
 
 

@@ -14,34 +14,39 @@ MAX_STEP_LEASES = 2.0
 """The greatest step of the server's clock, in leases."""
 
 
-def freeze_server(run: Run, _rng: random.Random) -> Damage:
+def freeze_server(run: Run, _rng: random.Random) -> Damage | None:
     if run.server.is_down:
-        return EVERYBODY, nothing
+        return None
     run.server.freeze()
     return EVERYBODY, run.server.thaw
 
 
-def restart_server(run: Run, _rng: random.Random) -> Damage:
-    if run.server.is_down:
-        return EVERYBODY, nothing
+def restart_server(run: Run, _rng: random.Random) -> Damage | None:
+    if run.server.is_down or run.server.is_failing_over:
+        return None
     run.server.kill()
     return EVERYBODY, run.server.start
 
 
-def wipe_server(run: Run, _rng: random.Random) -> Damage:
-    if run.server.is_down:
-        return EVERYBODY, nothing
+def wipe_server(run: Run, _rng: random.Random) -> Damage | None:
+    if run.server.is_down or run.server.is_failing_over:
+        return None
     run.server.kill()
     return EVERYBODY, lambda: run.server.start(with_data=False)
 
 
-def flush_scripts(run: Run, _rng: random.Random) -> Damage:
+def flush_scripts(run: Run, _rng: random.Random) -> Damage | None:
+    if run.server.is_down:
+        return None
     run.server.forget_scripts()
     return EVERYBODY, nothing
 
 
-def kill_subscribers(run: Run, _rng: random.Random) -> Damage:
-    for subscriber in run.server.all_subscribers():
+def kill_subscribers(run: Run, _rng: random.Random) -> Damage | None:
+    subscribers = run.server.all_subscribers()
+    if not subscribers:
+        return None
+    for subscriber in subscribers:
         subscriber.cut()
     return EVERYBODY, nothing
 
@@ -56,11 +61,11 @@ def step_server_clock(run: Run, rng: random.Random) -> Damage:
     return EVERYBODY, step_back
 
 
-def fail_over(run: Run, _rng: random.Random) -> Damage:
+def fail_over(run: Run, _rng: random.Random) -> Damage | None:
     """Let a replica that lags behind take over. Its clock is right."""
     if run.server.is_down:
-        return EVERYBODY, nothing
-    run.server.replicate()
+        return None
+    run.server.begin_failover()
     return EVERYBODY, run.server.fail_over
 
 

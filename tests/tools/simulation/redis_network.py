@@ -45,6 +45,8 @@ class Server:
         self.store = self._empty_store()
         self.is_down: bool = False
         self.is_frozen: bool = False
+        self.is_failing_over: bool = False
+        """True while the replica that will take over lags behind. Nothing may kill the server."""
         self.compared: RedisComparison | None = None
         """Compares each step with the model, if this is wanted."""
         self.starts: int = 0
@@ -167,21 +169,26 @@ class Server:
         """Copy the data, as they are on a replica that lags behind from now on."""
         self._replica = copy.deepcopy((self.store.data, self.store.expires_ms))
 
+    def begin_failover(self) -> None:
+        """Let the replica miss everything from now until :meth:`fail_over`."""
+        self.is_failing_over = True
+        self.replicate()
+
     def fail_over(self) -> None:
         """Let the replica take over, with the data that it has.
 
         As behind an address that moves, some subscribers stay connected to the server before.
         """
-        if not self.is_down:
-            for subscribers in self.subscribers.values():
-                for subscriber in list(subscribers):
-                    if self.world.rng.random() < LEFT_FRACTION:
-                        subscribers.remove(subscriber)
-                        self.left_behind.append(subscriber)
-            self.kill(but=self.left_behind)
-            self.start()
-            self.store.data, self.store.expires_ms = self._replica
-            self.replicate()
+        for subscribers in self.subscribers.values():
+            for subscriber in list(subscribers):
+                if self.world.rng.random() < LEFT_FRACTION:
+                    subscribers.remove(subscriber)
+                    self.left_behind.append(subscriber)
+        self.kill(but=self.left_behind)
+        self.start()
+        self.store.data, self.store.expires_ms = self._replica
+        self.replicate()
+        self.is_failing_over = False
 
 
 class Connector:

@@ -324,8 +324,6 @@ class Run:
     def fork(self, slot: int) -> None:
         """Fork the process of a slot, whatever its threads do. The child contends for a while."""
         parent = self.slots[slot]
-        if parent.client is None or parent.process.is_frozen:
-            return
         self._generations[parent.process.name] += 1
         process = self._process(f"{parent.process.name}.{self._generations[parent.process.name]}")
         process.ahead_seconds = parent.process.ahead_seconds
@@ -361,7 +359,11 @@ class Run:
             if self.world.now >= ends_at:
                 return
             lasts = rng.uniform(*nemesis.leases) * self.lease_seconds
-            targets, heal = nemesis.deed(self, rng)
+            damage = nemesis.deed(self, rng)
+            if damage is None:
+                again()
+                return
+            targets, heal = damage
             self._note(nemesis, "begin", targets)
             self.world.after(min(lasts, max(0.0, ends_at - self.world.now)), healed, heal)
 
