@@ -165,6 +165,38 @@ def tells_silent_losses_after_a_forced_release(story: Story) -> None:
     story.force(3, 3.1, token=7)
 
 
+def unanswered_release(story: Story, *, deadline: float = 12.0, stays_until: float = 20.0) -> str:
+    """Tell of a release from 3 to 4 that ends with a warning, and return its claim."""
+    claim = story.acquire("a/0", 1, 2, token=7, deadline=deadline)
+    story.release("a/0", 3, 4, claim, deadline=deadline, warned=True)
+    story.inspect(stays_until - 0.1, stays_until, who="a/1")
+    return claim
+
+
+def tells_silent_losses_without_a_second_attempt(story: Story) -> None:
+    claim = unanswered_release(story)
+    story.force(2.5, 2.6, token=7)
+    story.fault("break-and-stall", 2.5, 5, "a")
+    story.tell(4.5, "a/0", NOTE, "lost after release", claim=claim, token=7)
+
+
+def tells_silent_losses_after_an_unanswered_release(story: Story, **times: float) -> None:
+    unanswered_release(story, **times)
+    story.force(2.5, 2.6, token=7)
+    story.fault("silence", 2.5, 5, "a")
+
+
+def tells_false_losses_after_a_confirmed_release(story: Story) -> None:
+    claim = story.hold("a/0", 1, 2, 3, token=7)
+    story.tell(3.5, "a/0", NOTE, "lost after release", claim=claim, token=7)
+
+
+def tells_false_losses_after_an_unanswered_release(story: Story) -> None:
+    claim = story.acquire("a/0", 1, 2, token=7)
+    story.release("a/0", 3, 3.2, claim, warned=True)
+    story.tell(3.5, "a/0", NOTE, "lost after release", claim=claim, token=7)
+
+
 def tells_write_order(story: Story) -> None:
     story.write("a/0", 1, 2, 8, "x", (0, ""))
     story.write("b/0", 1, 3, 7, "y", (1, "x"))
@@ -374,6 +406,44 @@ def test_on_lost_may_be_called_after_the_owner_has_reacquired() -> None:
     history = story.history()
     assert broken(history) == set()
     assert [hold.told_at for hold in history.holds] == [4.5, float("inf")]
+
+
+@pytest.mark.parametrize("times", [{"deadline": 8.0}, {"stays_until": 8.0}], ids=str)
+def test_an_unanswered_release_needs_no_on_lost_without_time_for_a_retry(
+    times: dict[str, float],
+) -> None:
+    story = Story()
+    tells_silent_losses_after_an_unanswered_release(story, **times)
+    assert broken(story.history()) == set()
+
+
+def test_only_a_fault_that_hits_the_holder_excuses_a_missing_retry() -> None:
+    for target, begun, excused in [("a", 8, True), ("b", 8, False), ("a", 9, False)]:
+        story = Story()
+        tells_silent_losses_after_an_unanswered_release(story)
+        story.fault("delay", begun, 11, target)
+        assert (not broken(story.history())) is excused
+
+
+def test_on_lost_for_an_unanswered_release_does_not_end_the_next_hold() -> None:
+    story = Story()
+    tells_silent_losses_after_an_unanswered_release(story)
+    story.hold("a/0", 5.1, 5.2, 7, token=8)
+    story.tell(5.5, "a/0", NOTE, "lost after release", claim="a/0@1", token=7)
+    history = story.history()
+    assert broken(history) == set()
+    assert [hold.told_at for hold in history.holds] == [5.5, float("inf")]
+
+
+def test_a_loss_of_data_excuses_on_lost_only_after_an_unanswered_release() -> None:
+    for tell, excused in [
+        (tells_false_losses_after_an_unanswered_release, True),
+        (tells_false_losses_after_a_confirmed_release, False),
+    ]:
+        story = Story()
+        tell(story)
+        story.fault("wipe-server", 3.2, 3.3, "*", breaks_exclusion=True)
+        assert (not broken(story.history())) is excused
 
 
 def test_on_lost_may_be_called_before_acquire_returns() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,7 @@ MAX_PLANT_RUNS = 100
 """The search is limited by runs, not time, so that the result does not depend on the machine."""
 FIRST_SEEDS = {
     "depth of another": "81",
-    "release of any hold": "13",
+    "release of any hold": "16",
     "renewal from the answer": "69",
 }
 """The first seed for bugs that show up in only one of dozens of runs. The default is 1.
@@ -43,6 +44,7 @@ OF_STORES = {"check after the read"}
     [
         *("redis", "redis --threads 6", "etcd", "redis --shared-locks", "etcd --shared-locks"),
         *("etcd --threads 4 --crowded", "redis --threads 4 --crowded --shared-locks"),
+        "redis --lease 4 --seconds 10 --nemeses break-and-isolate",
     ],
 )
 @pytest.mark.parametrize(
@@ -109,11 +111,21 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
 def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> None:
     plant = OF_ONE_SERVER.get(name) or etcd_plants.PLANTS[name]
     seed = FIRST_SEEDS.get(name, "1")
-    nemeses = ",".join(name for name in plant.nemeses if name != "step-client-clock")
     done = simulation(
-        *(system, "--seed", seed, "--nemeses", nemeses, "--plant", name, "--first"),
-        *("--runs", f"{MAX_PLANT_RUNS}", "--threads", str(plant.threads)),
+        system, "--seed", seed, "--plant", name, "--first", "--runs", f"{MAX_PLANT_RUNS}"
     )
     assert done.returncode == 1, done.stdout + done.stderr
     rules = {line.strip().partition(":")[0] for line in done.stdout.splitlines()}
     assert rules & set(plant.rules), done.stdout
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "name", [name for name, plant in OF_ONE_SERVER.items() if "silent losses" in plant.rules]
+)
+def test_a_silent_loss_is_found_in_at_least_half_of_twenty_seeds(name: str) -> None:
+    done = simulation("redis", "--seed", "1", "--runs", "20", "--plant", name)
+    found = re.search(r"(\d+) of 20 runs violate the rule 'silent losses'", done.stdout)
+    assert found is not None, done.stdout + done.stderr
+    assert int(found[1]) >= 10

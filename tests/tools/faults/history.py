@@ -108,8 +108,12 @@ class Hold:
     """The time at which an error first told the owner of the loss."""
     told_at: float = math.inf
     """The time at which ``on_lost`` was called."""
+    is_told_after_release: bool = False
+    """True if ``on_lost`` was called for a loss that was found after the release had begun."""
     is_confirmed: bool = False
     """True if the server has answered its release or detachment, and no error was raised."""
+    warned_at: float = math.inf
+    """The time at which its release returned with a warning, because it had got no response."""
     was_open: bool = False
     """True if its owner has ended without a word about its end."""
     is_attached: bool = False
@@ -236,6 +240,8 @@ class History:
                     operation.what == "detach" and not operation.got.get("owned")
                 ):
                     del open_holds[event.who]
+        self.last_heard_at: dict[str, float] = {process_of(each.who): each.at for each in events}
+        """Maps each process to the time of its last event."""
         self._last_words(open_holds.values(), events)
         self._forces = _forces_by_lock(self.operations)
 
@@ -293,6 +299,11 @@ class History:
             hold.deadline = max(hold.deadline, event.data["deadline"])
             hold.beliefs.append((event.at, event.data["deadline"]))
             self.notes.append(event)
+        elif event.what == "lost after release":
+            key = event.who, event.data["claim"], event.data["token"]
+            hold = next(h for h in reversed(self.holds) if (h.who, h.claim, h.token) == key)
+            hold.told_at = min(hold.told_at, event.at)
+            hold.is_told_after_release = True
         elif event.what == "lost":
             # The callback may come when its owner has learnt of the loss and holds the lock again.
             told = next(
@@ -331,6 +342,8 @@ class History:
             hold.over = min(hold.over, operation.returned)
         elif operation.what == "release":
             hold.is_confirmed = operation.outcome == OK and operation.got["answered"]
+            if operation.got.get("warned"):
+                hold.warned_at = operation.returned
         elif operation.what == "detach":
             hold.is_confirmed = operation.outcome == OK
             if not operation.got.get("owned"):

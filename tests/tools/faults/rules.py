@@ -10,6 +10,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from tests.tools.faults.history import (
     FAIL,
@@ -23,6 +24,7 @@ from tests.tools.faults.history import (
     Violation,
     process_of,
 )
+from tests.tools.faults.new_names import MIN_IDLE_SECONDS
 from tests.tools.faults.shared_locks import MULTI, PARTS
 
 MAX_SHOWN = 20
@@ -53,6 +55,10 @@ SPLITTING = (*DEPOSING, "fail-over", "freeze-master")
 """The names of failovers after which the old master or primary may still confirm a release."""
 
 
+OF_ONE_ATTEMPT = ("break-and-stall",)
+"""The names of faults that are too short to hit both attempts of a release."""
+
+
 MAX_SESSIONS = 8
 """The most server processes of PostgreSQL for one client: up to five connections, and a few that it
 has given up and that have not ended yet.
@@ -70,6 +76,8 @@ class Bounds:
     lease_seconds: float
     slack_seconds: float = 3.0
     """How late anything may be on a machine with two busy cores."""
+    retry_seconds: float = 3.5
+    """How long after a fault the heartbeat may need to get a response to a retried release."""
     expiry_seconds: float = 0.1
     """How late the server may notice that a lease has run out."""
     precision_seconds: float = 0.002
@@ -429,33 +437,87 @@ def loss(history: History, bounds: Bounds) -> Found:
 def silent_losses(history: History, bounds: Bounds) -> Found:
     """A holder whose hold was lost is told, at the latest by its release or its detachment.
 
-    A hold is known to be lost after a restart without data, after its forced release, and after a
-    later grant. A holder whose release got no response has a warning, and knows of the doubt.
+    A release may end with only a warning if faults have hit both of its attempts. ``on_lost`` must
+    then be called, if the heartbeat had the time to retry the release before the deadline.
     """
-    wipes = [fault for fault in history.faults if fault.name == "wipe-server"]
     splitting = Windows(fault for fault in history.faults if fault.name in SPLITTING)
     reviving = _reviving(history)
+    hitting = _hitting(history)
+    hitting_twice = _hitting(history, but=OF_ONE_ATTEMPT)
+
+    def duty_of(hold: Hold) -> _Duty | None:
+        is_told = hold.told_at < math.inf
+        if hold.warned_at == math.inf:
+            is_silent = hold.is_confirmed and not is_told
+            return _Duty(hold.over, "ended without an error") if is_silent else None
+        if not hitting_twice(hold.who).meet(hold.over - bounds.retry_seconds, hold.warned_at):
+            return _Duty(hold.warned_at, "got no error, although a second attempt was possible")
+        retried_by = hitting(hold.who).end_of_gap(hold.warned_at, bounds.retry_seconds)
+        if is_told or retried_by > min(hold.deadline, history.last_heard_at[process_of(hold.who)]):
+            return None
+        return _Duty(retried_by, f"got no on_lost, although a retry was due by {retried_by:.6f}")
+
+    for hold, cause in _holds_with_causes(history):
+        duty = duty_of(hold)
+        if duty is None or splitting.meet(hold.requested, duty.due):
+            continue
+        forced_at = history.forced_at(hold.lock, hold.grant)
+        if cause:
+            yield f"{_said(hold)} {duty.neglect}, after {cause}"
+        elif forced_at < hold.over and not reviving.meet(forced_at, duty.due):
+            yield f"{_said(hold)} {duty.neglect}, after its forced release at {forced_at:.6f}"
+
+
+class _Duty(NamedTuple):
+    """A request whose response would have shown a loss, of which the holder was not told."""
+
+    due: float
+    """The latest time of that request."""
+    neglect: str
+    """Describes what is missing."""
+
+
+def _holds_with_causes(history: History) -> Iterator[tuple[Hold, str]]:
+    """Yield each hold, with a restart without data or a later grant that came before its end.
+
+    The text is empty if there was neither.
+    """
+    wipes = [fault for fault in history.faults if fault.name == "wipe-server"]
     for holds in _by_lock(history.holds).values():
         holds.sort(key=lambda hold: hold.granted)
         for place, hold in enumerate(holds):
-            is_silent = hold.is_confirmed and hold.told_at == math.inf
-            if not is_silent or splitting.meet(hold.requested, hold.over):
-                continue
-            lost_by = [
+            causes = [
                 f"the restart at {wipe.begun:.6f}"
                 for wipe in wipes
                 if hold.granted < wipe.begun and wipe.healed < hold.over
             ]
-            forced_at = history.forced_at(hold.lock, hold.grant)
-            if forced_at < hold.over and not reviving.meet(forced_at, hold.over):
-                lost_by.append(f"its forced release at {forced_at:.6f}")
             end = bisect.bisect_left(holds, hold.over, place + 1, key=lambda each: each.granted)
             # The owner of an earlier grant may hear of it late.
-            lost_by += [
-                _said(other) for other in holds[place + 1 : end] if other.grant > hold.grant
-            ]
-            if lost_by:
-                yield f"{_said(hold)} ended without an error, after {lost_by[0]}"
+            causes += [_said(other) for other in holds[place + 1 : end] if other.grant > hold.grant]
+            yield hold, next(iter(causes), "")
+
+
+def false_losses(history: History, bounds: Bounds) -> Found:
+    """``on_lost`` follows a release that raised no error only if that release got no response, and
+    the server may have lost the hold or the record of its release.
+    """
+    forgetting = Windows(
+        fault
+        for fault in history.faults
+        if fault.breaks_exclusion or fault.name in (*REVIVING, *REFUSING)
+    )
+    for hold in history.holds:
+        if not hold.is_told_after_release:
+            continue
+        if hold.is_confirmed:
+            yield f"{_said(hold)} was reported as lost, although its release was confirmed"
+        elif hold.warned_at < math.inf and not (
+            bounds.agreement_seconds  # A quorum can't tell once one server does not know the hold.
+            or hold.told_at - hold.over > MIN_IDLE_SECONDS
+            or forgetting.meet(hold.requested, hold.told_at)
+            or history.may_be_forced(hold.lock, hold.grant, hold.told_at)
+        ):
+            yield f"{_said(hold)} was reported as lost after its release, without a cause"
 
 
 def renewals(history: History, bounds: Bounds) -> Found:
@@ -752,6 +814,7 @@ RULES: dict[str, Rule] = {
     "deadlines": deadlines,
     "loss": loss,
     "silent losses": silent_losses,
+    "false losses": false_losses,
     "renewals": renewals,
     "forced releases": forced_releases,
     "needless losses": needless_losses,
@@ -828,6 +891,13 @@ class Windows:
         place = bisect.bisect_right(self._begun, ended) - 1
         return place >= 0 and self._healed[place] >= begun
 
+    def end_of_gap(self, since: float, seconds: float) -> float:
+        """Return when so many seconds in a row have first passed without a fault."""
+        while since < math.inf and self.meet(since, since + seconds):
+            place = bisect.bisect_right(self._begun, since + seconds) - 1
+            since = math.nextafter(self._healed[place], math.inf)
+        return since + seconds
+
 
 def _max_ahead_seconds(history: History, bounds: Bounds) -> float:
     """Return how long after a grant a server without any data may still issue a lower token."""
@@ -845,7 +915,9 @@ def _reviving(history: History) -> Windows:
     )
 
 
-def _hitting(history: History, prefix: str = "") -> Callable[[str], Windows]:
+def _hitting(
+    history: History, prefix: str = "", but: tuple[str, ...] = ()
+) -> Callable[[str], Windows]:
     """Return a function from a contender to the times of the faults of this kind that hit it."""
 
     @functools.cache
@@ -853,7 +925,7 @@ def _hitting(history: History, prefix: str = "") -> Callable[[str], Windows]:
         return Windows(
             fault
             for fault in history.faults
-            if fault.name.startswith(prefix) and fault.hits(process)
+            if fault.name.startswith(prefix) and fault.name not in but and fault.hits(process)
         )
 
     return lambda who: of(process_of(who))

@@ -10,6 +10,7 @@ import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import fencedlock
@@ -50,16 +51,21 @@ def force_release(
         holders = client.inspect(name).holders
     except fencedlock.BackendError:
         return
-    if not holders:
-        return
-    holder = rng.choice(holders)
+    if holders:
+        take_from(rng.choice(holders), name, client, partial(recorder.write, "operator/0"))
+
+
+def take_from(
+    holder: fencedlock.Holder, name: str, client: fencedlock.Client, record: Callable[..., None]
+) -> None:
+    """Force the release of this holder's lock, and record the result."""
     about = {"token": holder.token, "grant": grant_of(holder), "claim": holder.owner}
-    recorder.write("operator/0", INVOKE, "force", name, **about)
+    record(INVOKE, "force", name, **about)
     try:
         outcome = FAIL if client.force_release(name, holder.token) is None else OK
     except fencedlock.BackendError:
         outcome = UNKNOWN
-    recorder.write("operator/0", outcome, "force", name)
+    record(outcome, "force", name)
 
 
 def record_renewals(backend: Backend, note: Callable[..., None]) -> None:

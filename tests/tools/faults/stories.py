@@ -61,9 +61,10 @@ class Story:
         deadline: float = 1000.0,
         lost: bool = False,
         answered: bool = True,
+        warned: bool = False,
         lock: str = "fair",
     ) -> None:
-        got: dict[str, Any] = {"lost": True} if lost else {"answered": answered}
+        got = {"lost": True} if lost else {"answered": answered and not warned, "warned": warned}
         self.operation(
             who,
             "release",

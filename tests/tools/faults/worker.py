@@ -25,6 +25,7 @@ import time
 import traceback
 import types
 import warnings
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -36,6 +37,7 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
 from fencedlock._backends.etcd import grpc_process
+from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.shared_locks import READ
 from fencedlock._platform.clock import now_seconds
@@ -69,6 +71,17 @@ KEEP_FRACTION = 0.1
 MAX_CHILD_LEASES = 8
 MAX_END_SECONDS = 5
 _local = threading.local()
+_passed: weakref.WeakSet[Hold] = weakref.WeakSet()
+"""The holds that were passed to an heir, so that their release did not ask the server."""
+_pass_to = Hold.pass_to
+
+
+def recording_pass_to(hold: Hold, heir: Claim) -> bool:
+    """Replaces ``Hold.pass_to``. The library itself does not remember how a hold has ended."""
+    is_passed = _pass_to(hold, heir)
+    if is_passed:
+        _passed.add(hold)
+    return is_passed
 
 
 def _own_hold(lock: AnyLock) -> Any:
@@ -290,6 +303,10 @@ class Worker:
         """Wait while the contenders have to stand still."""
         self.going.wait()
 
+    def wants_releases(self) -> bool:
+        """Return True if holders must end their work now. Only simulated faults ask for that."""
+        return False
+
     def interrupt(self, until: float, rng: random.Random) -> None:
         """Make the main thread's signal handler raise again and again."""
         main = threading.main_thread().ident
@@ -405,6 +422,33 @@ def look_for_inheritance(recorder: Recorder, process: str, client: fencedlock.Cl
         recorder.write(process, NOTE, "unexpected", text=text)
 
 
+class ReleasedHolds:
+    """The recent holds that a contender has begun to release.
+
+    ``on_lost`` does not say which hold it is about, and the contender may have the lock again.
+    """
+
+    def __init__(self) -> None:
+        self._holds: dict[int, Hold] = {}
+        """The holds by their ``id()``. Callback threads remove entries too."""
+
+    def add(self, hold: Hold) -> None:
+        """Remember a hold unless it is already lost, and forget the holds that ended long ago."""
+        if hold.state is not LeaseState.LOST:
+            self._holds[id(hold)] = hold
+        now = now_seconds()
+        for key, old in self._holds.copy().items():
+            if old.state is not LeaseState.LOST and old.deadline + old.lease_seconds < now:
+                self._holds.pop(key, None)
+
+    def take_lost(self, name: str, reason: str) -> Hold | None:
+        """Remove and return a hold of this lock that was lost for this reason, if there is one."""
+        for key, hold in self._holds.copy().items():
+            if (hold.bound.name, hold.state, hold.reason) == (name, LeaseState.LOST, reason):
+                return self._holds.pop(key, None)
+        return None
+
+
 class Contender:
     """What one thread or task does, with the locks and registers that it uses."""
 
@@ -433,6 +477,7 @@ class Contender:
         """True if most holds are short ones of an RLock, so that they are passed on."""
         plant = worker.settings.plant
         self.holds_long = plant in plants.PLANTS and plants.PLANTS[plant].long_holds
+        self._released = ReleasedHolds()
         self.locks = [self._lock(name) for name in worker.settings.locks]
         self._values = itertools.count(1)
         self._used: list[tuple[AnyLock, str]] = []
@@ -443,11 +488,15 @@ class Contender:
         cls = "FairLock" if is_fair else "RLock"
 
         def on_lost(lock: Any, reason: str) -> None:
-            if "before its release" in reason:
-                return  # it is about an earlier hold of a batch
+            write = partial(self.worker.recorder.write, self.who, NOTE)
+            released = self._released.take_lost(name, reason)
+            if released is not None:
+                write("lost after release", name, claim=released.claim_id, token=released.token)
+            if released is not None or "before its release" in reason:
+                return  # it is about an earlier hold, for example of a batch
             latest = handle_of(lock).settings.latest
             claim = latest.claim_id if latest and latest.state is LeaseState.LOST else ""
-            self.worker.recorder.write(self.who, NOTE, "lost", name, reason=reason, claim=claim)
+            write("lost", name, reason=reason, claim=claim)
 
         if self._task is None:
             lock: fencedlock.RLock = getattr(self.worker.client, cls)(name, on_lost=on_lost)
@@ -517,6 +566,7 @@ class Contender:
             if self.random.random() < 0.5:
                 # A holder that does not look may write now. The store must refuse a late write.
                 self.write_register(lock)
+        self.worker.stand()
         while lock._is_owned():
             if lock._recursion_count() == 1 and self.random.random() < self.detach_fraction:
                 self.detach(lock)
@@ -618,6 +668,8 @@ class Contender:
             (_, step), *_ = self.random.choices(steps, [weight for weight, _ in steps])
             step(lock)
             self.look(lock)
+            if self.worker.wants_releases():
+                return
 
     def look(self, lock: AnyLock) -> None:
         """Make sure that the lock is held, and write down its deadline."""
@@ -632,7 +684,7 @@ class Contender:
     def linger(self, lock: AnyLock) -> None:
         """Keep holding for half a lease up to 1.8 leases, and look at the lock all the time."""
         until = now_seconds() + self.random.uniform(0.5, 1.8) * self.lease_seconds
-        while now_seconds() < until:
+        while now_seconds() < until and not self.worker.wants_releases():
             self.look(lock)
             self.think(0.02)
 
@@ -690,6 +742,8 @@ class Contender:
             given["keep"] = self.random.uniform(0.01, 0.2)
             release = partial(lock.release, keep=given["keep"])
         self.write(INVOKE, what, lock, **given, deadline=hold.deadline)
+        if not depth:
+            self._released.add(hold)
         _local.answered = True
         try:
             if self.interruptible(release) is False:
@@ -712,7 +766,8 @@ class Contender:
                 OK,
                 what,
                 lock,
-                answered=_local.answered and not hold.is_settled,
+                answered=_local.answered and hold not in _passed,
+                warned=not _local.answered and hold not in _passed,
                 passed_to=passed_to,
                 depth=hold.depth,
                 token=hold.token,
@@ -971,6 +1026,7 @@ def main() -> None:
     made = Settings(**settings)
     if made.shortens_records:
         new_names.shorten_on_redis(made.idle_seconds)
+    Hold.pass_to = recording_pass_to  # type: ignore[method-assign, assignment]
     plants.plant(made.plant)
     if crowds.VARIABLE in os.environ:
         crowds.lower_thresholds()

@@ -15,6 +15,7 @@ import secrets
 import shlex
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -34,6 +35,12 @@ MAX_SHOWN = 3
 def main() -> int:
     options = _options()
     kind = SYSTEMS[options.system]
+    if options.plant:
+        usual = kind()
+        if options.plant not in usual.plants:
+            print(f"there is no bug {options.plant!r}: choose from {', '.join(usual.plants)}")
+            return 2
+        _plant(usual, options)
     system: System = kind() if options.lease is None else kind(options.lease)
     for name in options.nemeses or ():
         if name not in system.nemeses:
@@ -41,17 +48,12 @@ def main() -> int:
             return 2
     seconds = options.seconds or LEASES * system.lease_seconds
     system.compares = options.model and not options.shared_locks
-    system.threads = options.threads
+    system.threads = 2 if options.threads is None else options.threads
     system.shared_locks = options.shared_locks
     # The planted bugs are in the use of busy locks, and the tests know the seeds that show them.
     system.has_new_names = not options.plant
     if system.has_new_names:
         new_names.shorten_on_redis(new_names.MIN_IDLE_SECONDS)
-    if options.plant:
-        if options.plant not in system.plants:
-            print(f"there is no bug {options.plant!r}: choose from {', '.join(system.plants)}")
-            return 2
-        system.plants[options.plant].plant()
     first = secrets.randbelow(10**9) if options.seed is None else options.seed
     print(f"from seed {first} on", flush=True)
     begun, holds, failed = time.monotonic(), 0, 0
@@ -59,6 +61,7 @@ def main() -> int:
     passed = 0
     names = 0
     after_forgetting = 0
+    runs_by_rule: Counter[str] = Counter()
     gc.freeze()
     gc.set_threshold(50_000, 50, 100)  # a run makes much garbage, of which little is in cycles
     with simulated(system):
@@ -75,6 +78,7 @@ def main() -> int:
                 options.history.write_text("".join(f"{json.dumps(e)}\n" for e in report.events))
             if report.violations:
                 failed += 1
+                runs_by_rule.update({violation.rule for violation in report.violations})
                 _show(system, report, seconds, options)
                 if options.first:
                     break
@@ -84,7 +88,21 @@ def main() -> int:
         f"{after_forgetting} grants after the record was gone, {failed} runs with violations, "
         f"{took:.0f} s"
     )
+    for rule, count in sorted(runs_by_rule.items()):
+        print(f"{count} of {runs} runs violate the rule {rule!r}")
     return int(failed > 0)
+
+
+def _plant(system: System, options: argparse.Namespace) -> None:
+    """Plant the bug, and set the options that were not given to the values that show it."""
+    plant = system.plants[options.plant]
+    plant.plant()
+    if options.nemeses is None:
+        options.nemeses = tuple(name for name in plant.nemeses if name in system.nemeses)
+    if options.threads is None:
+        options.threads = plant.threads
+    if options.lease is None:
+        options.lease = plant.lease_seconds
 
 
 def digest_of(events: list[Event]) -> str:
@@ -104,6 +122,8 @@ def _show(system: System, report: Report, seconds: float, options: argparse.Name
     for _, found in itertools.groupby(report.violations, lambda violation: violation.rule):
         for violation in itertools.islice(found, MAX_SHOWN):
             print(f"  {violation.rule}: {violation.text}")
+    if options.plant:
+        return  # Its cause is known, and minimizing takes many runs.
     nemeses, seconds = smallest(system, report, seconds)
     command = [
         "python",
@@ -116,14 +136,12 @@ def _show(system: System, report: Report, seconds: float, options: argparse.Name
         "1",
     ]
     command += ["--nemeses", ",".join(nemeses), "--seconds", f"{seconds:g}"]
-    command += ["--threads", str(options.threads)]
+    command += ["--threads", str(system.threads)]
     if options.shared_locks:
         command.append("--shared-locks")
     command += ["--crowded"] * options.crowded
     if options.lease:
         command += ["--lease", f"{options.lease:g}"]
-    if options.plant:
-        command += ["--plant", options.plant]
     print(f"  again, as small as it gets: {shlex.join(command)}", flush=True)
 
 
@@ -162,14 +180,18 @@ def _options() -> argparse.Namespace:
         metavar="A,B",
         help="the faults to inject (default: chosen by the seed)",
     )
-    parser.add_argument("--plant", default="", help="a bug to plant into the library")
+    parser.add_argument(
+        "--plant",
+        default="",
+        help="plant this bug, with the nemeses, threads and lease that show it",
+    )
     parser.add_argument(
         "--model", action="store_true", help="compare Redis with tests/tools/models"
     )
     parser.add_argument("--first", action="store_true", help="stop at the first violation")
     parser.add_argument("--digests", action="store_true", help="print a digest of each history")
     parser.add_argument("--history", type=Path, help="a file for the last history")
-    parser.add_argument("--threads", type=int, default=2, help="the threads of each process")
+    parser.add_argument("--threads", type=int, help="the threads of each process (default: 2)")
     parser.add_argument(
         "--shared-locks", action="store_true", help="use semaphores, RWLocks and elections"
     )

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 Damage: TypeAlias = tuple[list[str], Callable[[], object]]
 EVERYBODY = ["*"]
+STALLING_SECONDS = 0.05
+"""For how long ``break-and-stall`` delays new requests. Most holds end in this time."""
 
 
 @dataclass(frozen=True)
@@ -97,6 +99,34 @@ def cut(run: Run, rng: random.Random) -> Damage:
     return [f"p{slot}"], nothing
 
 
+def break_and_stall(run: Run, rng: random.Random) -> Damage | None:
+    """Break the locks of a holder, and delay its next requests beyond their timeouts.
+
+    The first attempt of its release gets no response, but a second attempt does.
+    """
+    damage = break_and_isolate(run, rng)
+    if damage is None:
+        return None
+    targets, heal = damage
+    run.world.after(min(STALLING_SECONDS, run.lease_seconds / 10), heal)
+    return targets, nothing
+
+
+def break_and_isolate(run: Run, rng: random.Random) -> Damage | None:
+    """Break the locks of a holder, and let none of its requests reach the server in time.
+
+    Both attempts of its release get no response, so only the heartbeat's retry can find the loss.
+    """
+    holding = [slot for slot, contenders in enumerate(run.slots) if contenders.holds()]
+    if not holding:
+        return None
+    slot = rng.choice(holding)
+    stalls = run.links[slot].stalls
+    stalls.append(run.lease_seconds)
+    run.break_locks_of(slot)
+    return [f"p{slot}"], stalls.pop
+
+
 def raise_floor(run: Run, rng: random.Random) -> Damage:
     """Nobody suffers, but the tokens of a lock are ahead afterwards.
 
@@ -117,6 +147,9 @@ OF_CLIENTS: tuple[SimulatedNemesis, ...] = (
     SimulatedNemesis("silence", silence, (0.2, 2.5)),
     SimulatedNemesis("lose-replies", lose_replies, (0.3, 1.5)),
     SimulatedNemesis("late-packets", late_packets, (0.3, 1.5)),
+    # It lasts until the second attempt has begun, so that the next stall can't hit that attempt.
+    SimulatedNemesis("break-and-stall", break_and_stall, (0.5, 0.7)),
+    SimulatedNemesis("break-and-isolate", break_and_isolate, (0.3, 0.4)),
 )
 """What goes wrong with clients, their networks and their operators, whatever server they have."""
 

@@ -20,6 +20,8 @@ class Link:
         """The share of the replies that are lost, and their connections with them."""
         self.late_fraction: float = 0.0
         self.late_seconds: float = 0.0
+        self.stalls: list[float] = []
+        """Delays that each packet to the server gets. Later packets may overtake it."""
         self.is_silent_up: bool = False
         self.is_silent_down: bool = False
         self._held: list[Callable[[], object]] = []
@@ -37,7 +39,7 @@ class Link:
             seconds += rng.uniform(0, self.delay_seconds)
         if up and rng.random() < self.late_fraction:
             seconds += rng.uniform(0, self.late_seconds)
-        self.world.after(seconds, action)
+        self.world.after(seconds + (sum(self.stalls) if up else 0.0), action)
 
     def speak(self) -> None:
         """Let what was held back arrive."""

@@ -326,6 +326,7 @@ class Connections:
         pass
 
     shut_down_all = hang_up
+    close_idle = hang_up
 
     def close(self) -> None:
         pass

@@ -18,16 +18,17 @@ from typing import Any
 import fencedlock
 from fencedlock._api.client import Client
 from fencedlock._core.backend import BackendFactory
+from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.callbacks import Callbacks
 from fencedlock._runtime.client_state import all_states
 from fencedlock.fencing._checks import stale_token
-from tests.tools.faults import new_names, plants, registers, shared_locks, worker
+from tests.tools.faults import new_names, plants, registers, shared_locks, slow_links, worker
 from tests.tools.faults.history import NOTE, Event, History, Violation
 from tests.tools.faults.rules import overlaps, violations
 from tests.tools.simulation import primitives
 from tests.tools.simulation.forks import client_of_child
-from tests.tools.simulation.nemeses import SimulatedNemesis
+from tests.tools.simulation.nemeses import STALLING_SECONDS, SimulatedNemesis
 from tests.tools.simulation.network import Link
 from tests.tools.simulation.primitives import Local, Mutex, Timer, here, inside, system_of
 from tests.tools.simulation.systems import SOCKET_TIMEOUT_SECONDS, System
@@ -39,6 +40,8 @@ POLL_FRACTION = 0.25
 """The share of a lease after which the witness looks again."""
 CHILD_LEASES = 2
 """How long a forked child contends, in leases."""
+BREAKING_SECONDS = 0.01
+"""How long a holder waits for the operator who breaks its locks. Most holds would end too soon."""
 _LOCAL_TIMES = ("deadline", "asked_at")
 """What contenders write down by the clocks of their processes."""
 
@@ -177,6 +180,8 @@ class Contenders:
         self.secrets = run.secrets
         self.stopping = self
         self.is_stopping = False
+        self.broken_at = 0.0
+        """The time of the world at which an operator last began to break the locks."""
         self.client: Client | None = None
         self._link = link
         self._run = run
@@ -208,11 +213,23 @@ class Contenders:
         assert self.client is not None
         self.client.close()
 
+    def holds(self) -> list[Hold]:
+        """Return what the contenders hold now."""
+        if self.client is None:
+            return []
+        return [hold for hold in self.client._state.scheduler.holds() if hold.is_active()]
+
     def is_set(self) -> bool:
         return self.is_stopping
 
     def stand(self) -> None:
-        pass
+        seconds = self.broken_at + BREAKING_SECONDS - here().now
+        if seconds > 0:
+            primitives.sleep(seconds)
+
+    def wants_releases(self) -> bool:
+        """Return True just after a forced release, which any other request would find first."""
+        return here().now < self.broken_at + STALLING_SECONDS
 
     def _contend(self, who: str) -> None:
         contender = worker.Contender(self, who)  # type: ignore[arg-type]
@@ -350,6 +367,23 @@ class Run:
 
         operator.start(act, "0")
 
+    def break_locks_of(self, slot: int) -> None:
+        """Have an operator force the release of each lock that the process of a slot holds now."""
+        self.slots[slot].broken_at = self.world.now
+        operator = self._process(f"operator{self.world.number('process')}")
+        claims = {hold.claim_id: hold.bound.name for hold in self.slots[slot].holds()}
+        record = partial(self._recorder.write, f"{operator.name}/0")
+
+        def act() -> None:
+            client = self.connect(operator, Link(self.world))
+            for claim, name in claims.items():
+                with contextlib.suppress(fencedlock.BackendError):
+                    for holder in client.inspect(name).holders:
+                        if holder.owner == claim:
+                            slow_links.take_from(holder, name, client, record)
+
+        operator.start(act, "0")
+
     def _haunt(self, nemesis: SimulatedNemesis, rng: random.Random, seconds: float) -> None:
         """Let a nemesis strike again and again, but less often if there are more nemeses."""
         pause = self.lease_seconds * (0.2 + 0.25 * len(self.nemeses))
@@ -455,6 +489,7 @@ def simulated(system: System) -> Iterator[None]:
     with system_of(worker, plants) as patches:
         system.patch(patches)
         patches.set(worker, "_local", Local())
+        patches.set(Hold, "pass_to", worker.recording_pass_to)
         patches.set(threading, "Timer", Timer)
         registers.REGISTERS["store"] = lambda run: Register(run.rows, run.mutexes)
         logger.addHandler(handler)

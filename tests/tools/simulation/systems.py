@@ -64,6 +64,8 @@ class RedisSystem(System):
         self.bounds = Bounds(
             self.lease_seconds,
             slack_seconds=1.0,
+            # A request that times out, the pause after it, and the next request.
+            retry_seconds=1.0,
             clock_step_seconds=redis_nemeses.MAX_STEP_LEASES * self.lease_seconds,
         )
 
@@ -108,6 +110,8 @@ class EtcdSystem(System):
             self.lease_seconds,
             # Two requests, a cutoff and a withdrawal.
             slack_seconds=2.0,
+            # An election, and then a request that times out, a pause and the next request.
+            retry_seconds=3.0,
             # An election, a whole term from the new leader, and the interval at which it looks.
             expiry_seconds=2.0 + self.lease_seconds + 0.5,
             precision_seconds=1.0,
