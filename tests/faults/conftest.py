@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.databases import DatabaseServer
+from tests.tools.faults.nemeses import SHORT_OUTAGE
 from tests.tools.faults.new_names import idle_seconds_for
 from tests.tools.faults.run import Report, Run, prepared_stores, why_not
 from tests.tools.faults.targets import TARGETS
@@ -38,7 +39,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             target = TARGETS[kind](folder)
             reasons = {
                 nemesis: why_not(target, nemesis.name)
-                for nemesis in target.nemeses
+                for nemesis in (*target.nemeses, SHORT_OUTAGE)
                 if nemesis.name in nemeses
             }
             possible = [nemesis for nemesis, reason in reasons.items() if reason is None]

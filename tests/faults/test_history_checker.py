@@ -32,7 +32,7 @@ from tests.tools.faults.slow_rules import (
 from tests.tools.faults.stories import Story
 
 LETTERS = "abcdef"
-SLOW_LINKS = replace(BOUNDS, round_trip_seconds=0.3)
+SLOW_LINKS = replace(BOUNDS, round_trip_seconds=0.3, has_ample_lease=True)
 
 
 def broken(history: History, bounds: Bounds = BOUNDS) -> set[str]:
@@ -548,6 +548,42 @@ def test_a_frozen_contender_may_exceed_its_timeout() -> None:
         tells_timeouts(story)
         story.fault(name, 2, healed, "a")
         assert ("timeouts" not in broken(story.history())) is excused
+
+
+def test_only_a_contender_that_the_application_has_blocked_may_exceed_its_timeout() -> None:
+    for contenders, ended, excused in [(["a/0"], 8, True), (["a/0"], 2.1, False), ([], 8, False)]:
+        story = Story()
+        tells_timeouts(story)
+        story.fault("bad-application", 1, 9, "a")
+        story.operation("a/application", "blocked", 2, ended, {"contenders": contenders}, lock="")
+        assert ("timeouts" not in broken(story.history())) is excused
+
+
+def test_on_lost_may_wait_only_for_a_callback_of_the_same_lock() -> None:
+    for lock, ended, excused in [("fair", 15, True), ("fair", 10, False), ("mixed", 15, False)]:
+        story = Story()
+        tells_loss_that_nobody_was_told_of(story)
+        story.operation("a/application", "blocked", 4, ended, {"contenders": []}, lock=lock)
+        story.tell(15.1, "a/0", NOTE, "lost")
+        assert ("loss" not in broken(story.history())) is excused
+
+
+def test_on_lost_may_wait_for_a_blocked_task_but_not_for_a_blocked_thread() -> None:
+    for who, excused in [("a/task0", True), ("a/0", False)]:
+        story = Story()
+        story.release(who, 7, 8, story.acquire(who, 1, 2, token=7), lost=True)
+        story.operation("a/application", "blocked", 8, 15, {"contenders": [who]}, lock="")
+        story.tell(15.1, who, NOTE, "lost")
+        story.inspect(20, 21)
+        assert ("loss" not in broken(story.history())) is excused
+
+
+@pytest.mark.parametrize("name", rules.HARMLESS)
+def test_a_harmless_fault_excuses_no_loss(name: str) -> None:
+    story = Story()
+    tells_needless_losses(story)
+    story.fault(name, 5, 6, "a")
+    assert broken(story.history(), SLOW_LINKS) == {"needless losses"}
 
 
 def test_the_hold_of_a_killed_contender_ends_without_a_release() -> None:

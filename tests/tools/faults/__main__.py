@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from tests.support.databases import PostgreSQLServer
 from tests.tools.faults import crowds, new_names
-from tests.tools.faults.nemeses import Nemesis
+from tests.tools.faults.nemeses import BAD_APPLICATION, SHORT_OUTAGE, Nemesis
 from tests.tools.faults.plants import PLANTS
 from tests.tools.faults.report import write_table
 from tests.tools.faults.run import Report, Run, prepared_stores, why_not
@@ -88,13 +88,19 @@ def main() -> int:
         help="make one run with round trips of 30 to 300 ms, forced releases and any --nemeses",
     )
     parser.add_argument(
+        "--short-outages",
+        action="store_true",
+        help="make one run with only bad-application and short outages, which must lose no lock",
+    )
+    parser.add_argument(
         "--idle-seconds",
         type=float,
         help="how long a released record lives (default: a tenth of the run, from 1 to 60)",
     )
     options = parser.parse_args()
-    if options.slow_links and options.target.startswith(("sentinel", "cluster", "deployments")):
-        parser.error("--slow-links does not work with Sentinel and Cluster, which bypass the links")
+    needs_links = options.slow_links or options.short_outages
+    if needs_links and options.target.startswith(("sentinel", "cluster", "deployments")):
+        parser.error("this option does not work with Sentinel and Cluster, which bypass the links")
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
     if options.crowded:
         os.environ[crowds.VARIABLE] = "1"
@@ -121,6 +127,8 @@ def main() -> int:
                 report = run.last(seconds)
                 print(report.line(), flush=True)
                 print(f"  new names: {report.new_names.line()}", flush=True)
+                if BAD_APPLICATION in nemeses:
+                    print(f"  application: {report.application.line()}", flush=True)
                 if report.slow_links is not None:
                     print(f"  slow links: {report.slow_links.line()}", flush=True)
                 for violation in report.violations:
@@ -152,6 +160,10 @@ def _plan_for(
         return TARGETS[kind](Path(tempfile.mkdtemp(prefix="flrun")))
 
     first = target()
+    if options.short_outages:
+        harmless = (BAD_APPLICATION, SHORT_OUTAGE)
+        yield Plan(first, harmless, options.seconds, options.seed, shared_locks)
+        return
     possible = []
     for nemesis in first.nemeses:
         reason = why_not(first, nemesis.name)

@@ -162,6 +162,10 @@ def process_of(who: str) -> str:
     return who.partition("/")[0]
 
 
+def is_task(who: str) -> bool:
+    return "task" in who.partition("/")[2]
+
+
 def _forces_by_lock(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     """Return the forced releases that may have had an effect. Each lock has only a few."""
     found: dict[str, list[Operation]] = {}

@@ -12,12 +12,15 @@ from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from fencedlock._platform.clock import now_seconds
+from tests.tools.faults.application import BLOCK_LEASES, MISBEHAVIORS
 from tests.tools.faults.wire import DOWN, UP
 
 if TYPE_CHECKING:
     from tests.tools.faults.run import Run, Slot
 
 EVERYBODY = ("*",)
+MISBEHAVING_LEASES = 2.0
 Deed = Generator[Iterable[str], None, None]
 
 
@@ -32,7 +35,7 @@ class Nemesis:
     breaks_exclusion: bool = False
     """True if, as documented, two may believe to hold a lock at the same time after this."""
     aftermath_leases: float = 0.0
-    """How long it may break exclusion after it was healed, in leases."""
+    """How long its direct consequences may last after it was healed, in leases."""
     not_with: tuple[str, ...] = ()
     """Other nemeses that the documentation does not promise to survive together with this one."""
 
@@ -107,6 +110,17 @@ def step_client_clock(run: Run, rng: random.Random) -> Deed:
             slot.order("clock 0")
 
 
+def bad_application(run: Run, rng: random.Random) -> Deed:
+    """Let the logging and the callbacks of some processes block for over a lease, or raise."""
+    slots = rng.sample(run.slots, rng.randint(1, len(run.slots)))
+    yield [slot.name for slot in slots]
+    until = now_seconds() + MISBEHAVING_LEASES * run.target.lease_seconds
+    for slot in slots:
+        with slot.mutex:
+            slot.order(f"misbehave {rng.randrange(len(MISBEHAVIORS))} {until}")
+    yield ()
+
+
 def frozen(member: Any) -> Deed:
     """Freeze the process of a server, and thaw it later."""
     yield EVERYBODY
@@ -149,6 +163,20 @@ def cut(run: Run, rng: random.Random) -> Deed:
     for link in slot.links:
         link.cut()
     yield ()
+
+
+def short_outage(run: Run, rng: random.Random) -> Deed:
+    """Reset all connections of all processes, and refuse new ones, as a restart of a proxy does."""
+    links = [link for slot in run.slots for link in slot.links]
+    yield EVERYBODY
+    for link in links:
+        link.is_refusing = True
+        link.cut()
+    try:
+        yield ()
+    finally:
+        for link in links:
+            link.is_refusing = False
 
 
 def bent(slot: Slot, **settings: float) -> Deed:
@@ -218,6 +246,16 @@ def partition(run: Run, rng: random.Random) -> Deed:
         host.block()
 
 
+BAD_APPLICATION = Nemesis(
+    "bad-application",
+    bad_application,
+    (MISBEHAVING_LEASES, MISBEHAVING_LEASES),
+    aftermath_leases=BLOCK_LEASES,
+)
+
+SHORT_OUTAGE = Nemesis("short-outage", short_outage, (0.1, 0.2))
+"""Makes renewals fail, but leaves the time to retry them. Only ``--short-outages`` uses it."""
+
 NEMESES: tuple[Nemesis, ...] = (
     Nemesis("kill-client", kill_client, (0, 0)),
     Nemesis("freeze-client", freeze_client, (0.2, 2.5)),
@@ -225,6 +263,7 @@ NEMESES: tuple[Nemesis, ...] = (
     Nemesis("fork-client-in-c", fork_client_in_c, (0, 0)),
     Nemesis("interrupt-client", interrupt_client, (0, 0)),
     Nemesis("step-client-clock", step_client_clock, (0.5, 3)),
+    BAD_APPLICATION,
     Nemesis("freeze-server", freeze_server, (0.1, 1.5)),
     Nemesis("restart-server", restart_server, (0, 0.7)),
     Nemesis("cut", cut, (0, 0)),

@@ -22,6 +22,7 @@ from tests.tools.faults.history import (
     Hold,
     Operation,
     Violation,
+    is_task,
     process_of,
 )
 from tests.tools.faults.new_names import MIN_IDLE_SECONDS
@@ -59,6 +60,10 @@ OF_ONE_ATTEMPT = ("break-and-stall",)
 """The names of faults that are too short to hit both attempts of a release."""
 
 
+HARMLESS = ("bad-application", "short-outage")
+"""The names of faults that must not cost a holder with an ample lease its lock."""
+
+
 MAX_SESSIONS = 8
 """The most server processes of PostgreSQL for one client: up to five connections, and a few that it
 has given up and that have not ended yet.
@@ -88,6 +93,8 @@ class Bounds:
     """The greatest step of a server's clock. Leases may be longer by this much."""
     round_trip_seconds: float = 0.0
     """The longest round trip of a run with slow links, otherwise 0."""
+    has_ample_lease: bool = False
+    """True if neither a slow link nor a busy machine can use up a lease."""
     may_undo_releases: bool = False
     """True if a release does not wait for the disk. The bystanders check that it is repeated."""
 
@@ -409,7 +416,11 @@ def deadlines(history: History, bounds: Bounds) -> Found:
 
 
 def loss(history: History, bounds: Bounds) -> Found:
-    """From its deadline on, a holder that looks sees the loss, and ``on_lost`` is called."""
+    """From its deadline on, a holder that looks sees the loss, and ``on_lost`` is called.
+
+    The callbacks of one lock run in order, so ``on_lost`` may wait for one that blocks. The
+    ``on_lost`` of a task's lock also waits while its event loop is blocked.
+    """
     for event in history.notes:
         if event.what == "held" and event.data["asked_at"] >= event.data["deadline"]:
             asked_at, deadline = event.data["asked_at"], event.data["deadline"]
@@ -418,14 +429,24 @@ def loss(history: History, bounds: Bounds) -> Found:
                 f"deadline {deadline:.6f}"
             )
     frozen = _hitting(history, "freeze-client")
+    blocks = _blocks(history)
     for hold in history.holds:
         until = (
             min(history.dead_at.get(process_of(hold.who), history.ended_at), history.ended_at)
             - bounds.slack_seconds
         )
+        if hold.lost_at == math.inf:
+            continue
+        in_the_way = [
+            each
+            for each in blocks[process_of(hold.who)]
+            if each.lock == hold.lock
+            or (is_task(hold.who) and hold.who in each.given["contenders"])
+        ]
+        due = hold.lost_at + _blocked_seconds(in_the_way, hold.lost_at, hold.told_at)
         if (
-            hold.lost_at < until
-            and hold.told_at > hold.lost_at + bounds.slack_seconds
+            due < until
+            and hold.told_at > due + bounds.slack_seconds
             and not frozen(hold.who).meet(hold.lost_at, hold.lost_at)
         ):
             yield (
@@ -552,13 +573,13 @@ def forced_releases(history: History, bounds: Bounds) -> Found:
 
 
 def needless_losses(history: History, bounds: Bounds) -> Found:
-    """On a slow link, only a fault or a forced release costs a holder its lock.
+    """With an ample lease, only a serious fault or a forced release costs a holder its lock.
 
     The leases of other runs are so short that a busy machine may use them up.
     """
-    if not bounds.round_trip_seconds:
+    if not bounds.has_ample_lease:
         return
-    hitting = _hitting(history)
+    hitting = _hitting(history, but=HARMLESS)
     losses = [
         (hold.who, hold.lock, hold.grant, min(hold.lost_at, hold.told_at)) for hold in history.holds
     ]
@@ -571,7 +592,7 @@ def needless_losses(history: History, bounds: Bounds) -> Found:
         if at == math.inf or history.may_be_forced(lock, token, at):
             continue
         if not hitting(who).meet(at - bounds.lease_seconds - bounds.settle_seconds, at):
-            yield f"{who} has lost {lock} with token {token} by {at:.6f}, without any fault"
+            yield f"{who} has lost {lock} with token {token} by {at:.6f}, without a cause"
 
 
 def write_order(history: History, bounds: Bounds) -> Found:
@@ -660,7 +681,11 @@ def fairness(history: History, bounds: Bounds) -> Found:
 
 
 def timeouts(history: History, bounds: Bounds) -> Found:
-    """An acquire with a timeout returns in time, whatever happens."""
+    """An acquire with a timeout returns in time, whatever happens.
+
+    Only the time does not count in which the caller was frozen, or blocked by the application.
+    """
+    blocks = _blocks(history)
     for operation in history.operations:
         timeout = operation.given.get("timeout")
         if operation.what not in WAITS or timeout is None:
@@ -672,7 +697,12 @@ def timeouts(history: History, bounds: Bounds) -> Found:
         if operation.lock == MULTI:  # It tries each lock once, and may have to release them all.
             slack_seconds += 2 * len(PARTS) * bounds.round_trip_seconds
         late = returned - operation.invoked - timeout - slack_seconds
-        if late > 0 and late > _frozen_seconds(history, operation.who, operation.invoked, returned):
+        if late <= 0:
+            continue
+        who, invoked = operation.who, operation.invoked
+        own = [each for each in blocks[process_of(who)] if who in each.given["contenders"]]
+        frozen_seconds = _frozen_seconds(history, who, invoked, returned)
+        if late > frozen_seconds + _blocked_seconds(own, invoked, returned):
             yield (
                 f"{_did(operation)} with timeout {timeout} was {late + slack_seconds:.3f} s late"
             )
@@ -937,6 +967,19 @@ def _frozen_seconds(history: History, who: str, begun: float, ended: float) -> f
         for fault in history.faults
         if fault.name.startswith("freeze-client") and fault.hits(who)
     )
+
+
+def _blocks(history: History) -> dict[str, list[Operation]]:
+    """Return the calls in which the application has blocked, by their process."""
+    found: dict[str, list[Operation]] = defaultdict(list)
+    for operation in history.operations:
+        if operation.what == "blocked":
+            found[process_of(operation.who)].append(operation)
+    return found
+
+
+def _blocked_seconds(blocks: Iterable[Operation], begun: float, ended: float) -> float:
+    return sum(max(0.0, min(ended, each.returned) - max(begun, each.invoked)) for each in blocks)
 
 
 def _said(hold: Hold) -> str:

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import math
 import random
 import signal
 import subprocess
@@ -26,10 +27,10 @@ import fencedlock
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._platform.clock import now_seconds
 from tests.support.waiting import eventually
-from tests.tools.faults import hosts, new_names
+from tests.tools.faults import application, hosts, new_names
 from tests.tools.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.tools.faults.hosts import Host
-from tests.tools.faults.nemeses import Nemesis
+from tests.tools.faults.nemeses import SHORT_OUTAGE, Nemesis
 from tests.tools.faults.plants import PLANTS
 from tests.tools.faults.registers import REGISTERS
 from tests.tools.faults.replay import Replay
@@ -79,6 +80,7 @@ class Report:
     """
     longest_stall_seconds: float
     new_names: new_names.Usage
+    application: application.Coverage
     violations: list[Violation] = field(default_factory=list)
     folder: str = ""
     passed: int = 0
@@ -221,11 +223,12 @@ class Run:
         """The names that the contenders use all the time."""
         self.schedule = new_names.Schedule(PREFIXES if shared_locks else LOCKS, idle_seconds)
         self.slow_links = slow_links
-        if slow_links:
+        if slow_links or SHORT_OUTAGE in nemeses:
             target.use_ample_lease(LEASE_SECONDS, SOCKET_TIMEOUT_SECONDS)
+            self.names += tuple(name for number in range(SLOTS) for name in own_locks(f"p{number}"))
+        if slow_links:
             longest_seconds = max(itertools.chain(*ROUND_TRIPS_SECONDS))
             target.bounds = dataclasses.replace(target.bounds, round_trip_seconds=longest_seconds)
-            self.names += tuple(name for number in range(SLOTS) for name in own_locks(f"p{number}"))
         self.replay: Replay | None = None
         """Compares what the server does with the model, if there is one."""
         self.server_mutex = threading.Lock()
@@ -309,6 +312,7 @@ class Run:
                 plant=self.plant,
                 shared_locks=self.shared_locks,
                 slow_links=self.slow_links,
+                keeps_own_locks=self.target.bounds.has_ample_lease,
                 idle_seconds=self.schedule.idle_seconds,
                 shortens_records=self.replay is None,  # It knows only the unchanged scripts.
             )
@@ -463,7 +467,7 @@ class Run:
             operations=len(history.operations),
             passed=history.passed,
             grants=history.grants,
-            losses=sum(hold.lost_at < float("inf") for hold in history.holds),
+            losses=sum(min(hold.lost_at, hold.told_at) < math.inf for hold in history.holds),
             reads=done["read", OK],
             writes=done["write", OK],
             refused_writes=sum("stored" in operation.got for operation in history.operations),
@@ -473,6 +477,7 @@ class Run:
                 (ended - begun for begun, ended, _ in stalls(history)), default=0.0
             ),
             new_names=new_names.usage(history),
+            application=application.coverage(history),
             violations=violations(history, self.target.bounds) + self._impossible(),
             folder=str(self.folder),
             shared_locks=self.shared_locks,

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any
@@ -18,9 +17,6 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._api.handle import handle_of
 from fencedlock._runtime.cancellation import raise_if_cancelled, subscribe, unsubscribe
-
-unanswered: Counter[str] = Counter()
-"""How many releases of each lock had no answer, by the words of the log."""
 
 
 class Loop:
@@ -132,11 +128,8 @@ class LockOfTask:
         granted: bool = self._task.do(acquire)
         return granted
 
-    def release(self, *, keep: float = 0.0) -> bool:
-        """Release once. Return False if the release had no answer and goes on in the background."""
-        before = unanswered[self.name]
+    def release(self, *, keep: float = 0.0) -> None:
         self._task.do(lambda: self._lock.release(keep=keep))
-        return unanswered[self.name] == before
 
     def renew(self, ttl: float | None = None) -> None:
         self._task.do(lambda: self._lock.renew(ttl))

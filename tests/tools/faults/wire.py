@@ -49,6 +49,8 @@ class Link:
         is cut at once.
         """
         self.late_seconds: float = 0.0
+        self.is_refusing: bool = False
+        """True while each new connection is reset at once."""
         self.port: int = asyncio.run_coroutine_threadsafe(self._listen(), loop).result(10)
 
     @property
@@ -97,6 +99,9 @@ class Link:
         return int(self._server.sockets[0].getsockname()[1])
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self.is_refusing:
+            writer.transport.abort()
+            return
         try:
             await asyncio.sleep(self.round_trip_seconds)  # TCP's handshake
             upstream = await asyncio.open_connection("127.0.0.1", self._target())

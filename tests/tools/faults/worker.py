@@ -5,8 +5,9 @@ and log the results.
 
 ``python -m tests.tools.faults.worker`` reads its settings from standard input as one line of JSON.
 Then it reads one command per line: ``fork``, ``fork-in-c``, ``interrupt`` with the seconds for
-which signal handlers raise in the main thread, and ``clock`` with the new offset of its wall clock
-in seconds. The process exits at the end of the input.
+which signal handlers raise in the main thread, ``clock`` with the new offset of its wall clock in
+seconds, and ``misbehave`` with an index of ``MISBEHAVIORS`` and the time at which that ends. The
+process exits at the end of the input.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from fencedlock._platform.process import is_unsafe_child
 from fencedlock._runtime.detaching import detached_by
 from tests.support.forks import fork_in_c
 from tests.tools.faults import crowds, new_names, plants, shared_locks, slow_links
+from tests.tools.faults.application import MISBEHAVIORS, Application
 from tests.tools.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Recorder
 from tests.tools.faults.registers import (
     LOCK_DATABASE,
@@ -53,7 +55,7 @@ from tests.tools.faults.registers import (
     SQLRegister,
     UnconfirmedError,
 )
-from tests.tools.faults.tasks import LockOfTask, Loop, Task, unanswered
+from tests.tools.faults.tasks import LockOfTask, Loop, Task
 
 AnyLock: TypeAlias = fencedlock.RLock | LockOfTask
 
@@ -70,7 +72,6 @@ KEEP_FRACTION = 0.1
 """How often it releases a new name with ``keep``."""
 MAX_CHILD_LEASES = 8
 MAX_END_SECONDS = 5
-_local = threading.local()
 _passed: weakref.WeakSet[Hold] = weakref.WeakSet()
 """The holds that were passed to an heir, so that their release did not ask the server."""
 _pass_to = Hold.pass_to
@@ -129,6 +130,8 @@ class Settings:
     plant: str = ""
     shared_locks: bool = False
     slow_links: bool = False
+    keeps_own_locks: bool = False
+    """True if one more thread and one more task leave locks of their own to the heartbeat."""
     idle_seconds: float = new_names.MAX_IDLE_SECONDS
     """The life of a released record that the schedule of new names expects."""
     shortens_records: bool = False
@@ -138,17 +141,6 @@ class Settings:
     def schedule(self) -> new_names.Schedule:
         prefixes = shared_locks.PREFIXES if self.shared_locks else self.locks
         return new_names.Schedule(prefixes, self.idle_seconds)
-
-
-class NoAnswer(logging.Handler):
-    """Notices when a release had no answer. Such a release returns all the same, and goes on in the
-    background.
-    """
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if "was not confirmed" in record.msg:
-            _local.answered = False
-            unanswered[str(record.args[0] if isinstance(record.args, tuple) else "")] += 1
 
 
 class Worker:
@@ -162,11 +154,16 @@ class Worker:
         """The folder with the secrets of holds that were detached, one in each file."""
         self.secrets.mkdir(exist_ok=True)
         self.stopping = threading.Event()
+        self.application = Application(self.recorder, settings.process, settings.lease_seconds)
+        self._has_observer = False
         self.client = fencedlock.connect(
             settings.url,
             ttl=settings.lease_seconds,
             socket_timeout=settings.socket_timeout_seconds,
             outage_timeout=20 * settings.lease_seconds,
+            on_lost=self.application.callback("on_lost"),
+            on_at_risk=self.application.callback("on_at_risk"),
+            on_safe=self.application.callback("on_safe"),
         )
         self.going = threading.Event()
         """Cleared while the contenders have to stand still."""
@@ -181,6 +178,7 @@ class Worker:
     def run(self) -> None:
         """Contend in some threads, and in the main thread, in which signals are handled."""
         signal.signal(signal.SIGUSR2, _alarm.handle)
+        self.application.install()
         names = [f"{self.settings.process}/{number}" for number in range(self.settings.threads)]
         threads = [threading.Thread(target=self.contend, args=(name,)) for name in names[1:]]
         loop = Loop()
@@ -199,6 +197,7 @@ class Worker:
         if self.settings.slow_links:
             note = partial(self.recorder.write, self.settings.process, NOTE)
             slow_links.record_renewals(self.client._state.backend, note)
+        if self.settings.keeps_own_locks:
             of_thread, of_task = slow_links.own_locks(self.settings.process)
             threads.append(threading.Thread(target=self.keep, args=(of_thread, None)))
             threads.append(threading.Thread(target=self.keep, args=(of_task, Task(loop.loop))))
@@ -285,7 +284,20 @@ class Worker:
                 self.interrupt(now_seconds() + float(*arguments), rng)
             elif what == "clock":
                 set_wall_clock(float(*arguments))
+            elif what == "misbehave":
+                self.misbehave(*arguments)
         self.stopping.set()
+
+    def misbehave(self, index: str, until: str) -> None:
+        """Let the logging and the callbacks block or raise until this time."""
+        if not self._has_observer:  # Statistics change the code that an acquisition runs.
+            self._has_observer = True
+            self.client.statistics().observe(lambda _: self.called_back("observer"))
+        self.application.misbehave(MISBEHAVIORS[int(index)], float(until))
+
+    def called_back(self, kind: str, lock: str = "") -> None:
+        """Do what the application does in a callback of this kind."""
+        self.application.called_back(kind, lock)
 
     def fork_in_c(self) -> None:
         """Fork as uWSGI does, so that none of Python's fork hooks run.
@@ -315,6 +327,14 @@ class Worker:
             signal.pthread_kill(main, signal.SIGUSR2)
             time.sleep(rng.choice([0.0002, 0.001, 0.005, 0.02]) * rng.uniform(0.5, 1.5))
 
+    def contender(
+        self, who: str, task: Task | None, alarm: Alarm | None = None, until: float = float("inf")
+    ) -> Contender:
+        """Return a contender for the calling thread, or for the task if one is given."""
+        contender = Contender(self, who, alarm, task, until)
+        contender.call(partial(self.application.runs_here, who))
+        return contender
+
     def contend(
         self,
         who: str,
@@ -324,7 +344,7 @@ class Worker:
     ) -> None:
         """Take locks until told to stop, by a task if one is given."""
         try:
-            contender = Contender(self, who, alarm, task, until)
+            contender = self.contender(who, task, alarm, until)
             while not self.stopping.is_set() and now_seconds() < until:
                 contender.visit()
         except BaseException:
@@ -334,7 +354,7 @@ class Worker:
         """Take the locks of the schedule until told to stop, by a task if one is given."""
         who = f"{self.settings.process}/{role}"
         try:
-            contender = Contender(self, who, task=task)
+            contender = self.contender(who, task)
             while not self.stopping.is_set():
                 contender.visit_new_name(now_seconds())
         except BaseException:
@@ -344,7 +364,7 @@ class Worker:
         """Hold this lock almost all the time, while the other contenders wait for other locks."""
         who = f"{self.settings.process}/{name}"
         try:
-            contender = Contender(self, who, task=task)
+            contender = self.contender(who, task)
             while not self.stopping.is_set():
                 contender.keep(name)
         except BaseException:
@@ -492,11 +512,11 @@ class Contender:
             released = self._released.take_lost(name, reason)
             if released is not None:
                 write("lost after release", name, claim=released.claim_id, token=released.token)
-            if released is not None or "before its release" in reason:
-                return  # it is about an earlier hold, for example of a batch
-            latest = handle_of(lock).settings.latest
-            claim = latest.claim_id if latest and latest.state is LeaseState.LOST else ""
-            write("lost", name, reason=reason, claim=claim)
+            elif "before its release" not in reason:  # That is about an earlier hold of a batch.
+                latest = handle_of(lock).settings.latest
+                claim = latest.claim_id if latest and latest.state is LeaseState.LOST else ""
+                write("lost", name, reason=reason, claim=claim)
+            self.worker.called_back("on_lost", name)
 
         if self._task is None:
             lock: fencedlock.RLock = getattr(self.worker.client, cls)(name, on_lost=on_lost)
@@ -744,14 +764,11 @@ class Contender:
         self.write(INVOKE, what, lock, **given, deadline=hold.deadline)
         if not depth:
             self._released.add(hold)
-        _local.answered = True
         try:
-            if self.interruptible(release) is False:
-                _local.answered = False
+            self.interruptible(release)
         except fencedlock.LockLostError:
             self.write(FAIL, what, lock, lost=True)
         except (TimeLimit, TimeLimitError):
-            _local.answered = False
             if lock._recursion_count() == depth + 1 and _own_hold(lock) is hold:
                 self.write(
                     UNKNOWN, what, lock, depth=hold.depth, token=hold.token, deadline=hold.deadline
@@ -762,12 +779,14 @@ class Contender:
             # An heir that has already used the lock is not listed, and did not wait for the server.
             heirs = [queue.heir for queue in self.worker.client._state.queues.in_batches()]
             passed_to = next((heir.id for heir in heirs if heir and heir.inherited is hold), "")
+            # If the hold is lost although no error was raised, only the heartbeat got a response.
+            is_answered = hold.is_settled and hold.state is not LeaseState.LOST
             self.write(
                 OK,
                 what,
                 lock,
-                answered=_local.answered and hold not in _passed,
-                warned=not _local.answered and hold not in _passed,
+                answered=is_answered and hold not in _passed,
+                warned=not is_answered and hold not in _passed,
                 passed_to=passed_to,
                 depth=hold.depth,
                 token=hold.token,
@@ -1021,7 +1040,6 @@ def main() -> None:
     settings["locks"] = tuple(settings["locks"])
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
-    logging.getLogger("fencedlock").addHandler(NoAnswer())
     logging.getLogger("fencedlock").propagate = False
     made = Settings(**settings)
     if made.shortens_records:

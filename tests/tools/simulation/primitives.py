@@ -216,21 +216,6 @@ class Timer:
             self._function()
 
 
-class Local:
-    """Values of which each simulated thread has its own."""
-
-    def __getattr__(self, name: str) -> Any:
-        try:
-            return _thread().own[name]
-        except KeyError:
-            raise AttributeError(name) from None
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        thread = here().thread
-        if thread is not None:
-            thread.own[name] = value
-
-
 class Owner(owners.Caller):
     """A simulated thread as the owner of locks."""
 

@@ -30,7 +30,7 @@ from tests.tools.simulation import primitives
 from tests.tools.simulation.forks import client_of_child
 from tests.tools.simulation.nemeses import STALLING_SECONDS, SimulatedNemesis
 from tests.tools.simulation.network import Link
-from tests.tools.simulation.primitives import Local, Mutex, Timer, here, inside, system_of
+from tests.tools.simulation.primitives import Mutex, Timer, here, inside, system_of
 from tests.tools.simulation.systems import SOCKET_TIMEOUT_SECONDS, System
 from tests.tools.simulation.world import Process, Thread, World
 
@@ -226,6 +226,9 @@ class Contenders:
         seconds = self.broken_at + BREAKING_SECONDS - here().now
         if seconds > 0:
             primitives.sleep(seconds)
+
+    def called_back(self, _kind: str, _lock: str) -> None:
+        pass
 
     def wants_releases(self) -> bool:
         """Return True just after a forced release, which any other request would find first."""
@@ -484,21 +487,16 @@ class Run:
 @contextlib.contextmanager
 def simulated(system: System) -> Iterator[None]:
     """Make runs possible: the library and the contenders use what is simulated."""
-    logger = logging.getLogger("fencedlock")
-    handler, propagate = worker.NoAnswer(), logger.propagate
     with system_of(worker, plants) as patches:
         system.patch(patches)
-        patches.set(worker, "_local", Local())
+        # The thread that writes the library's log is not simulated, so nothing is logged.
+        patches.set(logging.getLogger("fencedlock"), "level", logging.CRITICAL)
         patches.set(Hold, "pass_to", worker.recording_pass_to)
         patches.set(threading, "Timer", Timer)
         registers.REGISTERS["store"] = lambda run: Register(run.rows, run.mutexes)
-        logger.addHandler(handler)
-        logger.propagate = False
         try:
             yield
         finally:
-            logger.removeHandler(handler)
-            logger.propagate = propagate
             del registers.REGISTERS["store"]
 
 

@@ -40,7 +40,7 @@ class Target(ABC):
         """Replace the short lease by one that neither a slow link nor a busy machine can use up."""
         self.lease_seconds = lease_seconds
         self.socket_timeout_seconds = socket_timeout_seconds
-        self.bounds = replace(self.bounds, lease_seconds=lease_seconds)
+        self.bounds = replace(self.bounds, lease_seconds=lease_seconds, has_ample_lease=True)
 
     def followers(self) -> Sequence[Any]:
         """The members that don't lead the others."""

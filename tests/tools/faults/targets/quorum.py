@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from tests.tools.faults.run import Run
 
 
-SPARES_SERVERS = {"fork-client", "fork-client-in-c", "interrupt-client", "step-client-clock"}
+SPARES_SERVERS = {
+    *("fork-client", "fork-client-in-c", "interrupt-client", "step-client-clock"),
+    "bad-application",
+}
 """The nemeses after which a holder still gets all servers."""
 
 
