@@ -557,7 +557,8 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
     hold = Hold(claim, token, deadline, abandoned, settings.handle, entry.holds, now)
 
     renew_after = claim.lease_seconds / 3
-    if is_brief:
+    is_old = deadline - now < 1.5 * renew_after  # A slow log handler may have delayed the caller.
+    if is_brief or is_old:
         renew_after = min(BRIEF_RENEWAL_SECONDS, (deadline - now) / 3)
     if claim.inherited is not None and not claim.may_exist:  # the lock was passed on locally
         hold.follow(claim.inherited)

@@ -22,12 +22,13 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._core.responses import Grant
 from fencedlock._platform import log, restarts
 from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.thread_pool import ThreadPool
 from fencedlock._platform.threads import Worker
-from fencedlock._runtime import loss
+from fencedlock._runtime import acquiring, loss
 from fencedlock._runtime.heartbeat import Heartbeat
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.programs import ROOT
@@ -224,6 +225,20 @@ def test_a_loss_is_logged_before_on_lost_can_end_the_process(
     assert not was_called.wait(0.2)
     obstacle.is_removed.set()
     assert was_called.wait(60)
+
+
+def test_a_grant_that_has_waited_for_a_blocked_caller_is_renewed_before_it_expires(
+    client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_hold = acquiring.make_hold
+
+    def make_hold_late(settings: Any, claim: Any, grant: Grant) -> bool:
+        token, deadline, abandoned, is_brief = grant
+        return make_hold(settings, claim, (token, deadline - 500, abandoned, is_brief))
+
+    monkeypatch.setattr(acquiring, "make_hold", make_hold_late)
+    with (lock := client.RLock(name, ttl=600)):
+        eventually(lambda: lock.remaining() > 500)
 
 
 def test_a_blocked_credential_provider_does_not_delay_the_report_of_a_loss(
