@@ -186,9 +186,10 @@ class StoredLock:
         the hold or the record.
         """
         with _mutex:
-            if hold.claim_id not in self.grants:
+            if hold.claim_id in self.grants:
+                record()
+            if hold.claim_id not in self.grants:  # Interrupts: reentrant.
                 return False
-            record()
             if not hold.successor:
                 self._end(hold.claim_id, abandoned=False)
                 return True
