@@ -399,7 +399,7 @@ def test_inspect_does_not_count_a_quarantined_server_as_free(
     lock = client.RLock("x")
     with lock as token:
         lock.renew()
-        eventually(lambda: know_token(nodes, token))
+        eventually(lambda: has_all(lock, nodes) and know_token(nodes, token))
         with redis.Redis(port=nodes[2].port) as server:
             server.hset("fencedlock:{x}", "beat", f"{int(token)} {int(token)} 30000")
         with redis.Redis(port=nodes[0].port) as server:
