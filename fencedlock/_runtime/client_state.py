@@ -116,7 +116,6 @@ class ClientState:
         self.outage_timeout: float = outage_timeout
         self.silence_seconds: float = max(outage_timeout, MIN_REQUEST_SECONDS)
         """How long a caller waits for a response. It does not apply to the heartbeat."""
-        self._max_release_seconds = max(outage_timeout / 2, MIN_REQUEST_SECONDS)
         self.callbacks: Callbacks = callbacks
         self.bind_to_new_lock: weakref.WeakMethod[BindCallback] = bind_to_new_lock
         self.takes_over: bool = takes_over
@@ -134,6 +133,8 @@ class ClientState:
         """Exclusive locks by their name, and shared locks by their name and mode."""
         self._names_with_two_limits: set[str] = set()
         self._init_process_state()
+        half_outage_seconds = max(outage_timeout / 2, MIN_REQUEST_SECONDS)
+        self._max_release_seconds = min(half_outage_seconds, self.backend.request_timeout_seconds)
         all_states.add(self)  # last, so that a fork never meets a half-constructed client
 
     def _init_process_state(self) -> None:
@@ -341,7 +342,7 @@ class ClientState:
 
     def release_seconds(self, lease_seconds: float) -> float:
         """Return the timeout for each of a caller's two attempts to release a lock."""
-        return min(self.request_seconds(lease_seconds), self._max_release_seconds)
+        return min(REQUEST_FRACTION_OF_LEASE * lease_seconds, self._max_release_seconds)
 
     def has_responded_since(self, bound: BoundLock | None, since: float) -> bool:
         """Return True if the server of the lock has responded after this local time."""

@@ -139,21 +139,18 @@ def _retry_or_end(
 
 def _begin_attempt(state: ClientState, hold: Hold) -> float:
     """Count an attempt and return its timeout, or return 0 if the caller must not wait for it."""
-    seconds = _attempt_seconds(state, hold)
+    group = hold.release_group
+    if hold.is_detached:  # A failure costs the lock, so outage_timeout does not apply.
+        seconds = state.request_seconds(hold.lease_seconds)
+    elif group is not None and group.silent_servers:  # Other servers may be cut off as well.
+        seconds = 0.0 if _server_of(state, hold) in group.silent_servers else MIN_REQUEST_SECONDS
+    elif hold.release_deadline is not None:
+        seconds = hold.release_deadline.left()
+    else:
+        seconds = state.release_seconds(hold.lease_seconds)
     if seconds:
         hold.sending_release()
     return seconds
-
-
-def _attempt_seconds(state: ClientState, hold: Hold) -> float:
-    if hold.is_detached:  # A failure costs the lock, so outage_timeout does not apply.
-        return state.request_seconds(hold.lease_seconds)
-    group = hold.release_group
-    if group is not None and group.silent_servers:  # Other servers may be cut off as well.
-        return 0.0 if _server_of(state, hold) in group.silent_servers else MIN_REQUEST_SECONDS
-    if hold.release_deadline is not None:
-        return hold.release_deadline.left()
-    return state.release_seconds(hold.lease_seconds)
 
 
 def _begin_retry(state: ClientState, hold: Hold, outcome: Outcome, attempts: int) -> float:
@@ -180,13 +177,15 @@ def finish_release(state: ClientState, hold: Hold, outcome: Outcome) -> None:
 
     If the hold is LOST afterwards, the caller has to raise an error.
     """
-    if outcome is None or isinstance(outcome, BaseException):
+    if outcome is RELEASED:  # This is all that read_response() would do, and every release runs it.
+        hold.settle()
+    elif outcome is None or isinstance(outcome, BaseException):
         release_in_background(state, hold)
         if isinstance(outcome, FencedLockError) and not hold.is_settled:
             text = "the release of lock %r was not confirmed; retrying until its lease expires: %s"
             logger.warning(text, hold.bound.name, outcome)
         return
-    if not hold.is_settled:  # A signal handler may have completed the release.
+    elif not hold.is_settled:  # A signal handler may have completed the release.
         read_response(state, hold, outcome)
     # This comes after the request, because a thread that closes the client waits for it.
     state.scheduler.discard(hold)

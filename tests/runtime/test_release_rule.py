@@ -15,7 +15,7 @@ import fencedlock.asyncio
 from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, confirms_release
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime import releasing
+from fencedlock._runtime import thread_driver
 from fencedlock._runtime.cleanups import Cleanups
 from fencedlock._runtime.loop_session import session_of
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
@@ -199,7 +199,7 @@ def test_a_release_that_the_heartbeat_repeats_after_an_interrupt_is_not_reported
     with monkeypatch.context() as paused:
         paused.setattr(Cleanups, "due", float("inf"))  # The heartbeat does not retry yet.
         with monkeypatch.context() as interrupted, pytest.raises(TimeLimit):
-            interrupted.setattr(releasing, "read_response", raise_time_limit)
+            interrupted.setattr(thread_driver, "finish_release", raise_time_limit)
             lock.release()
         with lock:  # On etcd, this overwrites the receipt of the first release.
             pass
