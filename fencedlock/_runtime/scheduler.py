@@ -39,6 +39,9 @@ SYNC_SECONDS = 0.03
 LIVENESS_CHECK_SECONDS = 0.05
 """The interval at which waiters check whether the processes ahead of them on this host live."""
 
+MAX_RESTARTS = 3
+"""How often a heartbeat thread that has ended is replaced. After that, acquisitions fail."""
+
 
 class Collected(NamedTuple):
     """Tells the heartbeat to release holds whose last handle was garbage-collected."""
@@ -92,7 +95,7 @@ class Scheduler:
       write back a time that it has just read, which only causes an early check.
     - ``_unsynced``, ``_mailbox``: any thread adds and the heartbeat removes, in single operations
       without a mutex.
-    - ``_worker``: replaced only by its own thread, if that thread ends unexpectedly.
+    - ``_worker``, ``_failures``: changed only by the heartbeat thread, if an exception ends it.
     - ``cleanups`` is never replaced. :class:`Cleanups` says who changes its contents.
     - ``_sleeps_until``: the heartbeat sets it, and any thread clears it. That thread also sets
       ``_standstill``. No mutex.
@@ -120,6 +123,8 @@ class Scheduler:
         self._mutex = mutex
         self._before_start: Callable[[], object] | None = before_start
         self._worker = self._new_worker(run)
+        self._failures = 0
+        """How many threads an exception has ended."""
         self._due_times: DueTimes[Hold | Claim] = DueTimes()
         self._unsynced: dict[Hold, float] = {}
         """The holds whose depth has changed, each with the time at which to send it."""
@@ -277,18 +282,19 @@ class Scheduler:
         return Worker(partial(self._work, run), "fencedlock-heartbeat")
 
     def _work(self, run: Callable[[Scheduler], object]) -> None:
-        """Run the heartbeat, and start another thread if it ends before it was stopped.
+        """Run the heartbeat, and start another thread if an exception ends this one.
 
-        It survives errors, so only a second error in its handler, such as a MemoryError, can end
-        it. If no thread can be started then, the next acquisition tries again or fails.
+        The heartbeat survives errors, so that takes a second error in its handler, such as a
+        MemoryError. If no thread can be started then, the next acquisition tries again or fails.
         """
         try:
             run(self)
-        finally:
-            if self.stop_by is None:
-                self._worker = self._new_worker(run)
-                with suppress(RuntimeError):  # the system cannot start another thread
-                    self.start()
+        except BaseException:
+            self._failures += 1
+            self._worker = self._new_worker(run)
+            with suppress(RuntimeError):
+                self.start()
+            raise
 
     @property
     def started(self) -> bool:
@@ -304,6 +310,11 @@ class Scheduler:
         """
         if self.stop_by is not None:
             return
+        if self._failures > MAX_RESTARTS:
+            raise RuntimeError(
+                "the thread that renews this client's leases has failed repeatedly: see the "
+                "standard error for the cause, and call connect() to create a new client"
+            )
         before_start = self._before_start
         if before_start is not None:
             self._before_start = None

@@ -28,7 +28,7 @@ from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.thread_pool import ThreadPool
 from fencedlock._platform.threads import Worker
-from fencedlock._runtime import acquiring, loss
+from fencedlock._runtime import acquiring, loss, scheduler
 from fencedlock._runtime.heartbeat import Heartbeat
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.programs import ROOT
@@ -423,6 +423,22 @@ def test_a_heartbeat_that_has_ended_all_the_same_is_replaced(
     has_failed = fail_once(monkeypatch, Heartbeat, "run")
     Holder(server.url, connect, name).assert_that_a_renewal_reports_a_loss()
     assert has_failed.is_set()
+
+
+def test_an_acquisition_fails_if_the_heartbeat_keeps_ending(
+    server: RedisServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endings: list[object] = []
+    monkeypatch.setattr(threading, "excepthook", endings.append)
+    monkeypatch.setattr(Heartbeat, "run", lambda _: 1 / 0)
+    client = connect(server.url)
+    client._state.scheduler.start()
+    eventually(lambda: len(endings) > scheduler.MAX_RESTARTS)
+    lock = client.Lock(name)
+    with pytest.raises(RuntimeError, match="has failed repeatedly"):
+        lock.acquire()
+    assert not lock.owned()
+    assert not client.inspect(name).locked
 
 
 def test_the_thread_that_listens_for_releases_survives_an_error(
