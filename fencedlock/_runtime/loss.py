@@ -201,14 +201,21 @@ def _mark_lost(state: ClientState, hold: Hold, event: LeaseEvent, reason: str) -
             return False
         if on_lost is not None and not hold.must_step_down:
             what = f"the lock was lost: {reason}"
-            call = partial(_call_after_log, Deadline(LOG_SECONDS), partial(on_lost, reason))
-            state.callback_threads.add("on_lost", hold.bound.name, what, call)
+            _queue_on_lost(state, hold, what, partial(on_lost, reason))
     return True
 
 
-def _call_after_log(deadline: Deadline, on_lost: Callable[[], object]) -> None:
-    log.flush(deadline)
-    on_lost()
+def _queue_on_lost(
+    state: ClientState, hold: Hold, what: str, on_lost: Callable[[], object]
+) -> None:
+    """Queue the callback, which first waits briefly for the log. See :data:`LOG_SECONDS`."""
+    deadline = Deadline(LOG_SECONDS)
+
+    def call_after_log() -> None:
+        log.flush(deadline)
+        on_lost()
+
+    state.callback_threads.add("on_lost", hold.bound.name, what, call_after_log)
 
 
 def _mark_batch_lost(state: ClientState, last: Hold) -> list[int]:
@@ -250,8 +257,7 @@ def report_step_down(state: ClientState, hold: Hold) -> None:
         if not hold.ask_to_step_down(reason):
             return
         if on_lost is not None:
-            call = partial(_call_after_log, Deadline(LOG_SECONDS), partial(on_lost, reason))
-            state.callback_threads.add("on_lost", hold.bound.name, reason, call)
+            _queue_on_lost(state, hold, reason, partial(on_lost, reason))
     text = "the leader of election %r must stop within %.1f s: %s"
     logger.warning(text, hold.bound.name, hold.deadline - now, reason)
 

@@ -292,7 +292,7 @@ class Scheduler:
         except BaseException:
             self._failures += 1
             self._worker = self._new_worker(run)
-            with suppress(RuntimeError):
+            with suppress(RuntimeError):  # no thread can be started, or too many have failed
                 self.start()
             raise
 
