@@ -48,7 +48,6 @@ def test_a_shared_fixture_is_set_up_once_and_torn_down_last(options: str, suite:
 
         @shared_fixture
         def broken():
-            note("broken")
             raise OSError("no room")
 
         @many
@@ -64,8 +63,72 @@ def test_a_shared_fixture_is_set_up_once_and_torn_down_last(options: str, suite:
     )
     assert "8 passed, 8 errors" in said
     assert said.count('raise OSError("no room")') >= 8
-    assert sorted(suite.notes()[:-1]) == ["broken", "up", *["use"] * 8]
+    assert sorted(suite.notes()[:-1]) == ["up", *["use"] * 8]
     assert suite.notes()[-1] == "down"
+
+
+FAILURES = {
+    "error": "raise OSError('the image could not be pulled')",
+    "timeout": "pytest.fail('Timeout')",
+    "value": "note('up'); yield object(); note('down'); return",
+}
+
+
+@pytest.mark.parametrize(
+    ("failure", "options"),
+    [
+        ("error", ""),
+        *[pytest.param(failure, "-n2", marks=pytest.mark.slow) for failure in FAILURES],
+    ],
+)
+def test_a_rerun_sets_up_a_failed_shared_fixture_again(
+    failure: str, options: str, suite: Suite
+) -> None:
+    said = suite.run(
+        f"{options} -prerunfailures --reruns=1",
+        f"""
+        import fencedlock
+
+        @shared_fixture
+        def container():
+            if not os.path.exists("failed"):
+                os.mkdir("failed")
+                {FAILURES[failure]}
+            note("up")
+            yield
+            note("down")
+
+        @many
+        @pytest.mark.fencedlock("db")
+        def test_it(container, fencedlock_url, n):
+            with fencedlock.connect(fencedlock_url, namespace="fencedlock-pytest") as client:
+                assert client.inspect("db").locked
+        """,
+    )
+    assert " 8 passed, 1 rerun in" in said
+    assert suite.notes() == ["up", "down"] * (2 if failure == "value" else 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("end", "outcome"), [("skip", "skipped"), ("fail", "error")])
+def test_the_next_worker_sets_up_a_shared_fixture_that_failed_or_was_skipped(
+    end: str, outcome: str, suite: Suite
+) -> None:
+    said = suite.run(
+        "-n3 --dist=each",
+        f"""
+        @shared_fixture
+        def container():
+            note("try")
+            with contextlib.suppress(FileExistsError):
+                os.mkdir("first")
+                pytest.{end}("no Docker")
+
+        def test_it(container): pass
+        """,
+    )
+    assert f" 2 passed, 1 {outcome} in" in said
+    assert suite.notes() == ["try", "try"]
 
 
 @pytest.mark.slow
