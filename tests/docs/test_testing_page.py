@@ -98,6 +98,25 @@ def test_later_tests_wait_behind_a_test_that_runs_alone(suite: Suite) -> None:
 
 
 @pytest.mark.slow
+def test_a_hook_can_mark_the_tests_that_use_a_fixture(suite: Suite) -> None:
+    (suite.folder / "conftest.py").write_text(named_block(TESTING, "mark-by-fixture"))
+    code = """
+        import fencedlock
+        database = pytest.fixture(lambda: 1, name="database")
+
+        @pytest.fixture(autouse=True)
+        def record(fencedlock_url):
+            with fencedlock.connect(fencedlock_url, namespace="fencedlock-pytest") as client:
+                note(client.inspect("db").locked)
+
+        def test_with(database): pass
+        def test_without(): pass
+        """
+    assert " 2 passed in" in suite.run("", code)
+    assert suite.notes() == ["True", "False"]
+
+
+@pytest.mark.slow
 def test_the_workers_of_two_django_runs_get_different_databases(suite: Suite) -> None:
     (suite.folder / "conftest.py").write_text(named_block(TESTING, "django-database"))
     (suite.folder / "settings.py").write_text(

@@ -450,7 +450,7 @@ def test_fencedlock_client_is_the_default_in_tests_and_subprocesses(suite: Suite
         """,
     )
     assert " 2 passed, 1 error" in said
-    assert "for the same pool, db" in said
+    assert "for the same pool, one_of('db')" in said
 
 
 @pytest.mark.slow

@@ -1,0 +1,184 @@
+"""Marked tests under the plugins in the table of ``docs/howto/testing.rst``.
+
+``tox run -e pytest-plugins`` installs the versions in that table. A row is skipped elsewhere,
+unless its plugin is installed.
+"""
+
+from __future__ import annotations
+
+import configparser
+import re
+import shutil
+from importlib.metadata import PackageNotFoundError, distribution
+from typing import NamedTuple
+
+import pytest
+
+from tests.docs.pages import DOCS
+from tests.support.suites import Suite
+
+if not DOCS.exists():
+    pytest.skip("the documentation is not here", allow_module_level=True)
+
+
+class Row(NamedTuple):
+    plugin: str
+    version: str
+    usage: str
+    """An option or a decorator."""
+    result: str
+
+
+def rows() -> list[Row]:
+    page = (DOCS / "howto" / "testing.rst").read_text()
+    pattern = r"\* - (\S+)\n +- ([\d.]+)\n +- ``(.+)``\n +- (.+)"
+    return [Row(*cells) for cells in re.findall(pattern, page)]
+
+
+def options_to_load(plugin: str) -> str:
+    try:
+        entry_points = distribution(plugin).entry_points.select(group="pytest11")
+    except PackageNotFoundError:
+        pytest.skip("tox run -e pytest-plugins installs the other pytest plugins")
+    return " ".join(f"-p{each.name}" for each in entry_points)
+
+
+SUITE = """
+import fencedlock
+
+port = one_of("port", [1])
+
+@contextlib.contextmanager
+def detecting_overlap(name):
+    note("ran")
+    try:
+        os.mkdir(name)
+    except FileExistsError:
+        note("overlap")
+        raise
+    yield
+    os.rmdir(name)
+
+@many
+@pytest.mark.fencedlock("db")
+{decorator}
+{define} test_marked(n):
+    with detecting_overlap("db"):
+        {sleep}(0.05)
+
+{decorator}
+{define} test_value(port):
+    with detecting_overlap("port"):
+        {sleep}(0.05)
+
+@pytest.mark.fencedlock("lost")
+{decorator}
+{define} test_loss(pytestconfig):
+    url = pytestconfig.option.fencedlock_url
+    with fencedlock.connect(url, namespace="fencedlock-pytest") as client:
+        client.force_release("lost")
+
+{decorator}
+{define} test_plain(): pass
+"""
+
+SETTINGS = "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3'}}"
+
+
+def write_suite(suite: Suite, row: Row) -> None:
+    decorator = row.usage if row.usage.startswith("@") else ""
+    if row.plugin == "pytest-threadpool":
+        decorator = "@pytest.mark.parallelizable('parameters')"
+    is_async = "asyncio" in row.plugin or row.plugin == "anyio"
+    code = SUITE.format(
+        decorator=decorator,
+        define="async def" if is_async else "def",
+        sleep="await asyncio.sleep" if is_async else "time.sleep",
+    )
+    suite.write(code)
+    (suite.folder / "settings.py").write_text(SETTINGS)
+
+
+def options_of(row: Row) -> str:
+    options = "" if row.plugin == "pytest-xdist" else options_to_load(row.plugin)
+    if row.plugin == "pytest-django":
+        options += " --ds=settings"
+    return f"-rfE {options} {row.usage if row.usage.startswith('-') else ''}"
+
+
+def with_result(result: str) -> pytest.MarkDecorator:
+    found = [row for row in rows() if row.result == result]
+    return pytest.mark.parametrize("row", found, ids=[f"{row.plugin} {row.usage}" for row in found])
+
+
+@pytest.mark.release
+@with_result("take turns")
+def test_marked_tests_take_turns_and_a_loss_is_an_error(row: Row, suite: Suite) -> None:
+    write_suite(suite, row)
+    shutil.copy(suite.folder / "test_it.py", suite.folder / "test_other.py")
+    said = suite.start(f"-n2 {options_of(row)}").communicate()[0]
+    copies = 4 if "each" in row.usage else 2
+    assert re.search(rf" {11 * copies} passed, (\d+ warnings?, )?{copies} errors in", said), said
+    assert said.count("has lost the resource 'lost'") >= copies
+    assert suite.notes() == ["ran"] * 9 * copies
+
+
+@pytest.mark.release
+@with_result("fail without running")
+def test_marked_tests_fail_without_running(row: Row, suite: Suite) -> None:
+    write_suite(suite, row)
+    said = suite.start(options_of(row)).communicate()[0]
+    assert " 1 passed" in said, said
+    assert len(re.findall(r"^(FAILED|ERROR) ", said, re.MULTILINE)) == 10
+    assert "can't hold 'db' for this test, because another plugin runs it" in said
+    assert "can't hold one_of('port') for this test" in said
+    assert suite.notes() == []
+
+
+@pytest.mark.release
+def test_the_suite_detects_an_overlap(suite: Suite) -> None:
+    code = SUITE.format(decorator="", define="def", sleep="time.sleep")
+    code = code.replace('@pytest.mark.fencedlock("db")', "")
+    code = code.replace("time.sleep(0.05)", "while 'overlap' not in open('notes').read(): pass")
+    suite.run("-n2 --dist=each -k test_marked", code)
+    assert "overlap" in suite.notes()
+
+
+@pytest.mark.release
+def test_a_forked_test_neither_hides_a_loss_nor_ends_a_shared_fixture(suite: Suite) -> None:
+    said = suite.run(
+        f"-rfE {options_to_load('pytest-forked')}",
+        """
+        port = one_of("port", [1])
+
+        @shared_fixture
+        def server():
+            yield
+            note("down")
+
+        def test_first(server): pass
+
+        @pytest.mark.forked
+        def test_forked(server, port): note("forked")
+
+        @pytest.mark.forked
+        def test_requested(request): request.getfixturevalue("port")
+
+        @pytest.mark.forked
+        def test_late(request): request.applymarker(pytest.mark.fencedlock("db"))
+
+        def test_last(server): note("last")
+        """,
+    )
+    assert " 2 failed, 3 passed" in said
+    assert "make the fixture an argument of the test" in said
+    assert "this test does not hold 'db'" in said
+    assert suite.notes() == ["forked", "last", "down"]
+
+
+def test_the_release_checks_install_the_versions_in_the_table() -> None:
+    tox = configparser.ConfigParser()
+    tox.read(DOCS.parent / "tox.ini")
+    pinned = set(tox["testenv:pytest-plugins"]["deps"].split()) - {"pytest==9.0.2", "django>=5.2"}
+    assert {f"{row.plugin}=={row.version}" for row in rows()} == pinned
+    assert {row.result for row in rows()} == {"take turns", "fail without running"}
