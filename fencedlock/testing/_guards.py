@@ -33,6 +33,8 @@ class Guards:
 
     def add(self, item: pytest.Item, refusal: Callable[[], NotHeld]) -> None:
         """Make the test's function raise an error until :meth:`remove` is called."""
+        if item in self:
+            return
         if not isinstance(item, pytest.Function):
             self._guards[item] = None
             return

@@ -20,6 +20,12 @@ def fixtures_of(item: pytest.Item) -> list[pytest.FixtureDef[object]]:
     return [fixture for definitions in by_name.values() for fixture in definitions]
 
 
+def fixtures_set_up_for(item: pytest.Item) -> list[pytest.FixtureDef[object]]:
+    """Return the definitions of the fixtures that a running test has got, in whatever way."""
+    request = getattr(item, "_request", None)  # an item of another plugin may have none
+    return list(_private(request, "_fixture_defs").values()) if request else []
+
+
 def requesting_test(request: pytest.FixtureRequest) -> pytest.Item:
     """Return the test for which a fixture of any scope is being set up."""
     item: pytest.Item = _private(request, "_pyfuncitem")
@@ -41,6 +47,18 @@ def parameters_of_test(request: pytest.FixtureRequest) -> Collection[str]:
 def tear_down(request: pytest.FixtureRequest) -> None:
     """End the requesting fixture early, so that the next test sets it up again."""
     _private(request, "_fixturedef").finish(request)
+
+
+def forget_failure(request: pytest.FixtureRequest) -> None:
+    """If the setup of the requesting fixture has failed, let the next request set it up again."""
+    result = _private(_private(request, "_fixturedef"), "cached_result")
+    if result is not None and result[2] is not None:  # the value, a key and the error
+        tear_down(request)
+
+
+def is_run_elsewhere(item: pytest.Item) -> bool:
+    """Return True if a plugin has replaced the method that runs the body of this test."""
+    return "runtest" in vars(item)
 
 
 def _private(owner: object, name: str) -> Any:

@@ -35,8 +35,9 @@ from fencedlock.testing._needs import (
     in_order,
     is_skipped,
     needs_of,
+    values_used_by,
 )
-from fencedlock.testing._pytest_internals import requesting_test
+from fencedlock.testing._pytest_internals import is_run_elsewhere, requesting_test
 from fencedlock.testing._worker import Worker
 
 
@@ -54,6 +55,8 @@ class _Turn:
     attempts: int = 0
     refusal: NotHeld | None = None
     """Why the current attempt can't run."""
+    is_refused: bool = False
+    """Whether that refusal has been raised. A test may be skipped before."""
     released: list[Held] = field(default_factory=list)
 
 
@@ -92,7 +95,6 @@ class Resources:
             return
         try:
             turn = self._turn = _Turn(item)
-            self._guards.remove(item)
             try:
                 self._begin(turn)
                 yield
@@ -109,20 +111,27 @@ class Resources:
 
     def _begin(self, turn: _Turn) -> None:
         item = turn.item
+        was_guarded = item in self._guards
+        self._guards.remove(item)
         if is_skipped(item):
             return
         self._scopes = self._scopes or Scopes(item.session.items)
         try:
             turn.lasting = self._scopes.needs_around(item)
-            turn.needs = needs_of(item)
+            needs = needs_of(item)
         except MARK_ERRORS as error:
             turn.refusal = _not_acquired(error)
-        else:
-            self._acquire(turn)
+            return
+        if needs and not was_guarded and is_run_elsewhere(item):
+            turn.refusal = _out_of_turn(item)  # it has run already, and got its marker meanwhile
+            return
+        turn.needs = needs
+        self._acquire(turn)
 
     def _acquire(self, turn: _Turn) -> None:
         """Acquire what is missing. An error is kept until pytest can report it."""
         turn.refusal = None
+        turn.is_refused = False
         # A test can use an earlier test's value without naming its fixture.
         earlier_loans = [held for held in self._held.values() if held.need.pool]
         try:
@@ -202,12 +211,14 @@ class Resources:
             self._ensure_all_held()
         except NotHeld as loss:
             turn.refusal = loss
+            turn.is_refused = True
             raise
 
     def ensure_ready(self, item: pytest.Item) -> None:
         """Raise NotHeld unless the test has acquired everything that it needs now."""
         turn = self._turn_of(item)
         if turn is not None and turn.refusal is not None:
+            turn.is_refused = True
             raise turn.refusal
         try:
             needs = needs_of(item)
@@ -223,10 +234,12 @@ class Resources:
                 "pytestmark or in pytest_collection_modifyitems"
             )
 
-    def correct(
+    def end_phase(
         self, report: pytest.TestReport, item: pytest.Item, call: pytest.CallInfo[None]
     ) -> None:
         """Make a report a failure if the test lacks a resource. An xfail marker would hide that."""
+        if turn := self._turn_of(item):
+            turn.needs += [need for need in values_used_by(item) if need not in turn.needs]
         if report.failed:
             return
         if call.excinfo is not None and isinstance(call.excinfo.value, NotHeld):
@@ -250,8 +263,6 @@ class Resources:
             )
         loan = self._take(need, item)
         assert isinstance(loan, Loan)
-        if need not in turn.needs:
-            turn.needs.append(need)
         return loan.use(request)
 
     def _turn_of(self, item: pytest.Item) -> _Turn | None:
@@ -292,8 +303,8 @@ class Resources:
 
     def _report_losses(self, turn: _Turn) -> None:
         """Add an error to the test's reports unless the server confirms all of its resources."""
-        if turn.refusal is not None:
-            return  # the test has failed already
+        if turn.is_refused:
+            return
         call = pytest.CallInfo.from_call(
             partial(self._confirm, turn), "teardown", reraise=KeyboardInterrupt
         )

@@ -15,7 +15,7 @@ import os
 import pickle
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -27,7 +27,12 @@ from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import ConfigurationError
 from fencedlock.testing._locks import release
 from fencedlock.testing._needs import ALONE
-from fencedlock.testing._pytest_internals import definition_of, parameters_of_test, tear_down
+from fencedlock.testing._pytest_internals import (
+    definition_of,
+    forget_failure,
+    parameters_of_test,
+    tear_down,
+)
 from fencedlock.testing._resources import Resources
 from fencedlock.testing._worker import Worker
 
@@ -88,12 +93,7 @@ class SharedFixtures:
         A failure must leave nothing behind. pytest-rerunfailures discards the finalizers of a
         failed fixture, and then sets the fixture up again.
         """
-        parameters = inspect.signature(function).parameters.values()
-        wanted = [each.name for each in parameters if each.default is each.empty]
-        arguments = {
-            each: request if each == "request" else request.getfixturevalue(each) for each in wanted
-        }
-        _refuse_parameters(request, [str(request.fixturename), *wanted])
+        arguments = _arguments_for(function, request)
         teardown = ExitStack()
         try:
             text = _written(teardown.enter_context(_fixture(function, arguments)), pickles)
@@ -136,6 +136,38 @@ class SharedFixtures:
                 self._worker.wait_for_group(users)
             release(made)
             teardown.close()
+
+
+class _Setups:
+    """A plugin that records which fixtures are set up."""
+
+    def __init__(self) -> None:
+        self.requests: list[pytest.FixtureRequest] = []
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_fixture_setup(self, request: pytest.FixtureRequest) -> None:
+        self.requests.append(request)
+
+
+def _arguments_for(function: Callable[..., Any], request: pytest.FixtureRequest) -> dict[str, Any]:
+    """Set up the fixtures that a shared fixture uses. Only its maker does this."""
+    parameters = inspect.signature(function).parameters.values()
+    names = [each.name for each in parameters if each.default is each.empty]
+    setups = _Setups()
+    request.config.pluginmanager.register(setups)
+    try:
+        arguments = {
+            name: request if name == "request" else request.getfixturevalue(name) for name in names
+        }
+    except BaseException:
+        # pytest-rerunfailures can't see these fixtures, so a rerun would get the same error.
+        for each in setups.requests:
+            forget_failure(each)
+        raise
+    finally:
+        request.config.pluginmanager.unregister(setups)
+    _refuse_parameters(request, [str(request.fixturename), *names])
+    return arguments
 
 
 def _refuse_parameters(request: pytest.FixtureRequest, names: list[str]) -> None:
@@ -182,27 +214,39 @@ def _fixture(function: Callable[..., Any], arguments: dict[str, Any]) -> Generat
     elif not (inspect.isasyncgenfunction(function) or inspect.iscoroutinefunction(function)):
         yield function(**arguments)
     else:
-        import asyncio
+        yield from _in_own_loop(function, arguments)
 
-        value: Future[Any] = Future()
-        done: Future[None] = Future()
 
-        async def serve() -> None:
-            async with AsyncExitStack() as stack:
-                value.set_result(
-                    await (
-                        stack.enter_async_context(asynccontextmanager(function)(**arguments))
-                        if inspect.isasyncgenfunction(function)
-                        else function(**arguments)
-                    )
+def _in_own_loop(function: Callable[..., Any], arguments: dict[str, Any]) -> Generator[Any]:
+    """Run an async fixture in another thread, whose event loop keeps running until the teardown."""
+    import asyncio
+
+    cancel: Future[Callable[[], object]] = Future()
+    value: Future[Any] = Future()
+    done: Future[None] = Future()
+
+    async def serve() -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        cancel.set_result(partial(task.get_loop().call_soon_threadsafe, task.cancel))
+        async with AsyncExitStack() as stack:
+            value.set_result(
+                await (
+                    stack.enter_async_context(asynccontextmanager(function)(**arguments))
+                    if inspect.isasyncgenfunction(function)
+                    else function(**arguments)
                 )
-                await asyncio.wrap_future(done)
+            )
+            await asyncio.wrap_future(done)
 
-        with ThreadPoolExecutor(1) as thread:
-            served = thread.submit(asyncio.run, serve())
-            try:
-                yield call_interruptibly(lambda: next(as_completed((value, served)))).result()
-            finally:
-                done.set_result(None)
-                call_interruptibly(served.exception)  # waits for the teardown
-            served.result()
+    with ThreadPoolExecutor(1) as thread:
+        served = thread.submit(asyncio.run, serve())
+        try:
+            yield call_interruptibly(lambda: next(as_completed((value, served)))).result()
+        finally:
+            done.set_result(None)
+            if not (value.done() or served.done()):  # a timeout or Ctrl-C has ended the wait
+                with suppress(RuntimeError):  # the loop has just been closed
+                    cancel.result()()
+            call_interruptibly(served.exception)  # waits for the teardown
+        served.result()

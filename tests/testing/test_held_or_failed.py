@@ -88,6 +88,19 @@ class TestIndirect:
     def test_healthy(self, account): pass
     def test_last(self, lose): lose()
 
+class TestRequestedAgain:
+    def test_healthy(self, request): request.getfixturevalue("account")
+    def test_kept(self, request, lose):
+        request.getfixturevalue("account")
+        lose()
+    def test_next(self): note("ran")
+
+class TestSkippedLast:
+    def test_healthy(self, account): pass
+    def test_healthy_so_far_as_is_known(self, lose): lose()
+    @pytest.mark.skipif("True")
+    def test_skipped(self): pass
+
 @pytest.mark.fencedlock("db")
 def test_healthy(port): pass
 """
@@ -114,14 +127,14 @@ def test_a_test_that_loses_a_resource_does_not_pass(
         suite.url = f"{server_of(kind).url}?namespace={suite.folder.name}"
     said = suite.run(f"-rfE --junitxml=results.xml {options}", LOSE + LOSSES)
     failed = unsuccessful(said)
-    assert len(failed) == len(set(failed)) == 16, said
+    assert len(failed) == len(set(failed)) == 19, said
     assert not any("healthy" in name for name in failed)
     assert suite.notes() == []
     assert "has lost the resource 'cache', so another test" in said
     assert "has lost its value of one_of('port'), so another test" in said
     assert "a separate server as --fencedlock-url" in said
     results = ET.parse(suite.folder / "results.xml")
-    assert len(results.findall(".//error") + results.findall(".//failure")) == 16
+    assert len(results.findall(".//error") + results.findall(".//failure")) == 19
 
 
 @pytest.mark.parametrize(

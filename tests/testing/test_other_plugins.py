@@ -124,7 +124,7 @@ def test_marked_tests_take_turns_and_a_loss_is_an_error(row: Row, suite: Suite) 
 
 
 @pytest.mark.release
-@with_result("fail without running")
+@with_result("fail")
 def test_marked_tests_fail_without_running(row: Row, suite: Suite) -> None:
     write_suite(suite, row)
     said = suite.start(options_of(row)).communicate()[0]
@@ -133,6 +133,22 @@ def test_marked_tests_fail_without_running(row: Row, suite: Suite) -> None:
     assert "can't hold 'db' for this test, because another plugin runs it" in said
     assert "can't hold one_of('port') for this test" in said
     assert suite.notes() == []
+
+
+@pytest.mark.release
+def test_a_cooperative_test_fails_if_its_fixture_applies_the_marker(suite: Suite) -> None:
+    said = suite.run(
+        options_to_load("pytest-asyncio-cooperative"),
+        """
+        @pytest.fixture
+        def database(request): request.node.add_marker(pytest.mark.fencedlock("db"))
+
+        @pytest.mark.asyncio_cooperative
+        async def test_it(database): pass
+        """,
+    )
+    assert " 1 error in" in said
+    assert "can't hold 'db' for this test" in said
 
 
 @pytest.mark.release
@@ -181,4 +197,4 @@ def test_the_release_checks_install_the_versions_in_the_table() -> None:
     tox.read(DOCS.parent / "tox.ini")
     pinned = set(tox["testenv:pytest-plugins"]["deps"].split()) - {"pytest==9.0.2", "django>=5.2"}
     assert {f"{row.plugin}=={row.version}" for row in rows()} == pinned
-    assert {row.result for row in rows()} == {"take turns", "fail without running"}
+    assert {row.result for row in rows()} == {"take turns", "fail"}

@@ -109,6 +109,54 @@ def test_a_rerun_sets_up_a_failed_shared_fixture_again(
     assert suite.notes() == ["up", "down"] * (2 if failure == "value" else 1)
 
 
+@pytest.mark.parametrize("kind", ["shared_fixture", *slow("pytest.fixture(scope='session')")])
+def test_a_rerun_sets_up_the_failed_dependency_of_a_shared_fixture(kind: str, suite: Suite) -> None:
+    said = suite.run(
+        "-prerunfailures --reruns=1",
+        f"""
+        @{kind}
+        def container():
+            note("try")
+            with contextlib.suppress(FileExistsError):
+                os.mkdir("first")
+                raise OSError("the image could not be pulled")
+
+        @pytest.fixture(scope="session")
+        def engine(container): pass
+
+        @shared_fixture
+        def schema(engine): note("migrate")
+
+        @many
+        def test_it(schema, n): pass
+        """,
+    )
+    assert " 8 passed, 1 rerun in" in said
+    assert suite.notes() == ["try", "try", "migrate"]
+
+
+@pytest.mark.slow
+def test_a_timeout_cancels_the_setup_of_an_async_shared_fixture(suite: Suite) -> None:
+    said = suite.run(
+        "-prerunfailures --reruns=1 -ptimeout --timeout=600",
+        """
+        import signal, threading
+
+        @shared_fixture
+        async def container():
+            note("try")
+            with contextlib.suppress(FileExistsError):
+                os.mkdir("first")
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)  # the timeout
+                await asyncio.Event().wait()
+
+        def test_it(container): pass
+        """,
+    )
+    assert " 1 passed, 1 rerun in" in said
+    assert suite.notes() == ["try", "try"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("end", "outcome"), [("skip", "skipped"), ("fail", "error")])
 def test_the_next_worker_sets_up_a_shared_fixture_that_failed_or_was_skipped(
