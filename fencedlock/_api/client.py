@@ -91,7 +91,7 @@ class Client:
 
     Example:
         >>> with fencedlock.connect("memory://") as client:
-        ...     with client.RLock("orders/42"):
+        ...     with fencedlock.RLock("orders/42", client=client):
         ...         print([info.name for info in client.locks()])
         ['orders/42']
     """
@@ -416,7 +416,7 @@ class Client:
 
         Example:
             >>> client = fencedlock.default_client()
-            >>> with client.RLock("orders/42"):
+            >>> with fencedlock.RLock("orders/42", client=client):
             ...     info = client.inspect("orders/42")
             >>> info.locked, info.waiters
             (True, ())

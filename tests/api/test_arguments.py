@@ -50,7 +50,7 @@ def test_wrong_positional_arguments_name_the_class_that_was_called(cls: Any) -> 
 @pytest.mark.parametrize("name", WAYS_TO_LIMIT_A_WAIT)
 def test_type_errors_of_client_factory_methods_name_the_class(name: str) -> None:
     with fencedlock.connect("memory://") as client, pytest.raises(TypeError, match=f"^{name}"):
-        getattr(client, name)("x", timeout=3)
+        getattr(fencedlock, name)("x", timeout=3, client=client)
 
 
 @every_class

@@ -126,7 +126,7 @@ class TestArguments:
 
     @pytest.fixture(autouse=True)
     def _hold(self, client: fencedlock.Client, name: str) -> Iterator[None]:
-        self.held = client.RLock(name)
+        self.held = fencedlock.RLock(name, client=client)
         with self.held:
             yield
             assert self.held._recursion_count() == 1
@@ -158,7 +158,7 @@ def test_a_lock_name_is_rejected_early_or_works_unchanged(
 ) -> None:
     client = _client(backend, connect)
     try:
-        lock = client.FairLock(name)
+        lock = fencedlock.FairLock(name, client=client)
     except ConfigurationError:
         assert (
             not isinstance(name, str)
@@ -311,7 +311,7 @@ def test_corrupted_keys_raise_only_library_errors_and_never_hang(
 ) -> None:
     rng = random.Random(seed)
     client, name = _client(backend, connect), f"corrupted/{next(_numbers)}"
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     orders: dict[str, Callable[[], object]] = {
         "try": lambda: lock.acquire(False),
         "wait": lambda: lock.acquire(timeout=0.05) if not lock._is_owned() else None,
@@ -444,7 +444,7 @@ def test_a_malformed_response_raises_backend_error_in_time(
     client = connect(
         f"{scheme}://127.0.0.1:{impostor(says).port}", socket_timeout=0.3, outage_timeout=0.5
     )
-    lock = client.FairLock("x")
+    lock = fencedlock.FairLock("x", client=client)
     orders: list[Callable[[], object]] = [
         lambda: lock.acquire(False),
         lambda: lock.acquire(timeout=0.4),

@@ -48,10 +48,12 @@ def in_task(client: fencedlock.Client, **arguments: Any) -> None:
 
 
 CALLS: list[Callable[[fencedlock.Client], object]] = [
-    lambda client: client.RLock("x").acquire(),
-    lambda client: client.FairLock("x").acquire(timeout=FOR_EVER),
-    lambda client: client.RLock("x").acquire(blocking=False),
-    lambda client: fencedlock.MultiLock([client.RLock("a"), client.RLock("b")]).acquire(),
+    lambda client: fencedlock.RLock("x", client=client).acquire(),
+    lambda client: fencedlock.FairLock("x", client=client).acquire(timeout=FOR_EVER),
+    lambda client: fencedlock.RLock("x", client=client).acquire(blocking=False),
+    lambda client: fencedlock.MultiLock(
+        [fencedlock.RLock("a", client=client), fencedlock.RLock("b", client=client)]
+    ).acquire(),
     lambda client: fencedlock.Election("e", client=client).campaign(),
     fencedlock.Client.ping,
     in_task,
@@ -101,7 +103,7 @@ def test_a_missing_socket_file_fails_immediately(assert_told: Callable[[str, str
 def test_an_unknown_host_fails_immediately(kind: str, connect: Connect) -> None:
     url = URLS[kind].format("a.invalid", "b.invalid", "c.invalid")
     with pytest.raises(fencedlock.BackendUnavailableError, match="check the host name"):
-        connect(url, outage_timeout=FOR_EVER).RLock("x").acquire()
+        fencedlock.RLock("x", client=connect(url, outage_timeout=FOR_EVER)).acquire()
 
 
 @pytest.fixture
@@ -160,7 +162,7 @@ def test_tls_to_a_plaintext_server_suggests_the_doctor_command(
 ) -> None:
     client = connect(with_tls(kind, server), outage_timeout=FOR_EVER, socket_timeout=2)
     with pytest.raises(fencedlock.BackendUnavailableError, match="fencedlock doctor"):
-        client.RLock("x").acquire()
+        fencedlock.RLock("x", client=client).acquire()
 
 
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster", "quorum"])
@@ -179,7 +181,7 @@ def test_a_plain_connection_to_a_single_node_cluster_is_rejected(
         raw.execute_command("CLUSTER ADDSLOTS", *range(16384))
         assert_told(node.url, r"use redis\+cluster://")
         with pytest.raises(fencedlock.BackendMisconfiguredError, match="pass a RedisCluster"):
-            connect(raw).RLock("x").acquire()
+            fencedlock.RLock("x", client=connect(raw)).acquire()
 
 
 @pytest.mark.slow
@@ -193,7 +195,7 @@ def test_sentinel_fails_on_a_wrong_scheme_but_waits_for_a_failover(
     # A process that starts during a failover waits for it, because the sentinels respond.
     ServerProcess.kill(service.master)  # and not its sentinels
     url = service.url.replace("//", f"//127.0.0.1:{free_port()},")
-    with connect(url, outage_timeout=100).RLock("x") as token:
+    with fencedlock.RLock("x", client=connect(url, outage_timeout=100)) as token:
         assert token
 
 
@@ -232,12 +234,12 @@ def test_a_quorum_needs_only_a_majority_of_reachable_addresses(
     first, second = own_server(), own_server()
     addresses = [f"127.0.0.1:{port}" for port in (free_port(), first.port, second.port)]
     url = f"{URLS['quorum'].format(*addresses)}?quarantine=0"
-    lock = connect(url).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(url))
     with lock:
         pass
     second.kill()
     with pytest.raises(fencedlock.BackendUnavailableError, match="can't connect"):
-        connect(url, outage_timeout=FOR_EVER).RLock("x").acquire()
+        fencedlock.RLock("x", client=connect(url, outage_timeout=FOR_EVER)).acquire()
     back = threading.Timer(0.2, second.start)
     back.start()
     with lock as token:
@@ -248,7 +250,9 @@ def test_a_quorum_needs_only_a_majority_of_reachable_addresses(
 def test_etcd_needs_only_one_reachable_endpoint(
     etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
-    with connect(f"etcd://127.0.0.1:{free_port()},{etcd_server.endpoint}").RLock(name) as token:
+    with fencedlock.RLock(
+        name, client=connect(f"etcd://127.0.0.1:{free_port()},{etcd_server.endpoint}")
+    ) as token:
         assert token
 
 
@@ -278,7 +282,7 @@ def test_a_forked_child_remembers_that_the_server_was_reached(
     pid = fork_in_python()
     if not pid:
         try:
-            client.RLock("x").acquire(timeout=0.05)
+            fencedlock.RLock("x", client=client).acquire(timeout=0.05)
         except fencedlock.BackendUnavailableError as error:
             os._exit("did not respond" not in str(error))
         finally:
@@ -298,7 +302,7 @@ def test_acquire_works_through_a_proxy_that_rejects_a_probe(
 ) -> None:
     link = proxy(server)
     link.rule = lambda request: reaction if b"\n%b\r" % command in request else None
-    lock = connect(link.url).RLock(name)
+    lock = fencedlock.RLock(name, client=connect(link.url))
     assert lock.acquire(blocking=False)
     lock.release()
 
@@ -310,17 +314,17 @@ def test_only_a_holder_logs_about_leases(
 ) -> None:
     server = new_server()
     holder = connect(server.url)
-    held = holder.RLock("held")
+    held = fencedlock.RLock("held", client=holder)
     held.acquire()
     server.freeze()
     try:
         with connect(server.url, socket_timeout=0.2) as client:
             with pytest.raises(fencedlock.BackendUnavailableError, match="can't connect"):
-                client.RLock("x").acquire(timeout=0.3)
+                fencedlock.RLock("x", client=client).acquire(timeout=0.3)
         assert "Retrying until" in caplog.text
         assert "lease" not in " ".join(messages_except_pauses(caplog))
         with pytest.raises(fencedlock.BackendUnavailableError):
-            holder.RLock("x").acquire(timeout=0.1)
+            fencedlock.RLock("x", client=holder).acquire(timeout=0.1)
         assert "until their leases expire" in caplog.text
     finally:
         server.thaw()

@@ -118,7 +118,7 @@ def test_both_public_paths_lead_to_the_same_error(name: str) -> None:
 
 def test_a_raised_error_is_shown_and_pickled_as_the_public_class() -> None:
     with fencedlock.connect("memory://") as client, pytest.raises(RuntimeError) as raised:
-        client.RLock("x").release()
+        fencedlock.RLock("x", client=client).release()
     (last_line,) = traceback.format_exception_only(raised.value)
     assert last_line.startswith("fencedlock.errors.NotOwnedError: ")
     # Celery pickles the class of an error as well as the error.

@@ -8,7 +8,7 @@ import fencedlock
 
 
 def test_renew_can_extend_and_shorten_the_lease(client: fencedlock.Client, name: str) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     with lock:
         lock.renew(ttl=100)
         assert 90 < lock.remaining() <= 100
@@ -21,7 +21,7 @@ def test_renew_can_extend_and_shorten_the_lease(client: fencedlock.Client, name:
 
 
 def test_token_and_lease_methods_require_ownership(client: fencedlock.Client, name: str) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     for ask in (
         lambda: lock.token,
         lambda: lock.abandoned,

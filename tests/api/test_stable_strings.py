@@ -26,7 +26,7 @@ def test_the_etcd_key_prefix_is_stable() -> None:
 def test_the_redis_notification_channel_name_is_stable(
     client: fencedlock.Client, raw: redis.Redis, contender: NewContender, name: str
 ) -> None:
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         waiter = contender("thread", client)
         queue_up(client, name, waiter)
         assert eventually(lambda: raw.pubsub_channels("fencedlock:" + "in" + "box:*"))

@@ -94,7 +94,10 @@ def test_a_blocked_loop_keeps_its_locks(
     async def main() -> None:
         async with RLock(name, client=short) as token:
             time.sleep(3 * TTL_SECONDS)  # noqa: ASYNC251 - it blocks the loop
-            assert await asyncio.to_thread(client.RLock(name).acquire, False) is False
+            assert (
+                await asyncio.to_thread(fencedlock.RLock(name, client=client).acquire, False)
+                is False
+            )
             assert client.inspect(name).token == int(token)
 
     asyncio.run(main())
@@ -121,11 +124,13 @@ def test_the_waiters_of_a_blocked_loop_are_skipped(
         async with lock:
             got.append("blocked")
 
-    with client.FairLock(name) as _:
+    with fencedlock.FairLock(name, client=client) as _:
         loop = threading.Thread(target=lambda: asyncio.run(wait()))
         loop.start()
         blocked.wait()
-        other = threading.Thread(target=lambda: _visit(client.FairLock(name), got))
+        other = threading.Thread(
+            target=lambda: _visit(fencedlock.FairLock(name, client=client), got)
+        )
         other.start()
         eventually_here(lambda: len(client.inspect(name).waiters) in (1, 2))
         begun = time.monotonic()
@@ -343,7 +348,7 @@ def test_locks_become_free_however_an_asyncio_program_exits(
     ):
         assert words not in ended.stderr
     if how == "kill":
-        with client.RLock(name).within(30):
+        with fencedlock.RLock(name, client=client).within(30):
             pass
     else:
         assert not client.inspect(name).locked
@@ -487,7 +492,7 @@ def test_waiters_of_a_closed_loop_are_removed_from_the_queue(
 
     abandoned: list[asyncio.Task[bool]] = []
     holder, loop = Lock(name, client=client), asyncio.new_event_loop()
-    with client.Lock(name):
+    with fencedlock.Lock(name, client=client):
         loop.run_until_complete(leave_a_waiter())
         loop.close()
         asyncio.run(use_another_loop())
@@ -509,7 +514,7 @@ def test_closing_a_loop_during_a_request_causes_no_gc_warning(
         return reference() is None
 
     loop = asyncio.new_event_loop()
-    with client.Lock(name):
+    with fencedlock.Lock(name, client=client):
         loop.run_until_complete(visit(f"{name}/other"))
         task = loop.create_task(visit(name))
         task._log_destroy_pending = False  # type: ignore[attr-defined]

@@ -78,7 +78,7 @@ def test_a_coroutine_cannot_reenter_the_lock_of_its_thread(
     async def read() -> int:
         return await anext(rows())
 
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         assert_refused(aio.RLock(name, client=client).acquire)
         assert_refused(read)
 

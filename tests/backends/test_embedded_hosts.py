@@ -24,7 +24,7 @@ HOLD = """
 import sys, fencedlock
 with fencedlock.connect(sys.argv[1], ttl=200, socket_timeout=50) as client:
     try:
-        lock = client.RLock("x")
+        lock = fencedlock.RLock("x", client=client)
         print(int(lock.token) if lock.acquire(False) else "busy", flush=True)
     except fencedlock.FencedLockError as error:
         print(f"{type(error).__name__}: {error}", flush=True)
@@ -36,7 +36,7 @@ import os, pathlib, sys, time, fencedlock
 assert os.getpid() == 1
 with fencedlock.connect(sys.argv[1], ttl=200, socket_timeout=50) as client:
     try:
-        print(client.RLock("x").acquire(False), end=" ")
+        print(fencedlock.RLock("x", client=client).acquire(False), end=" ")
     except fencedlock.BackendUnavailableError:
         print("unavailable", end=" ")
 give_up_at = time.monotonic() + 30

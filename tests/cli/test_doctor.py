@@ -137,7 +137,7 @@ def test_locks_semaphores_and_doctor_work_on_kvrocks(
     ) as server:
         try:
             eventually(lambda: reaches(client))
-            with client.RLock("x"):
+            with fencedlock.RLock("x", client=client):
                 assert [each.name for each in client.locks()] == ["x"]
             assert asyncio.run(crowd()) == {0, 1}
             main(["doctor", "--url", url])

@@ -151,7 +151,7 @@ def test_child_processes_are_gone_before_the_next_holder_acquires(
         os.kill(family[0], signal.SIGKILL)
     else:
         run.send_signal(getattr(signal, f"SIG{fault.upper()}"))
-    with client.Lock("x"):
+    with fencedlock.Lock("x", client=client):
         assert list(map(psutil.pid_exists, family)) == [False, False]
     run.send_signal(signal.SIGCONT)
     assert run.wait() == status

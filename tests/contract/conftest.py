@@ -79,6 +79,6 @@ def remote(wire: Any, connect: Connect) -> fencedlock.Client:
     Its connections and its listener are already open.
     """
     remote = connect(wire.url, ttl=TTL_SECONDS, socket_timeout=REQUEST_SECONDS)
-    with remote.RLock("warm up"):
+    with fencedlock.RLock("warm up", client=remote):
         remote._state.listen(5)
     return remote

@@ -28,7 +28,7 @@ async def in_task(action: Callable[[], Any]) -> Any:
 def test_an_rlock_held_across_an_await_excludes_other_tasks(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock, inside, most = client.RLock(name), 0, 0
+    lock, inside, most = fencedlock.RLock(name, client=client), 0, 0
 
     async def work() -> str:
         nonlocal inside, most
@@ -56,7 +56,7 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 def test_another_task_cannot_acquire_wait_for_or_release_a_held_lock(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
 
     async def main() -> None:
         with lock as token:
@@ -76,7 +76,7 @@ def test_another_task_cannot_acquire_wait_for_or_release_a_held_lock(
 def test_the_advice_for_a_deadlock_depends_on_the_holder(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
 
     async def wait(advice: str) -> None:
         with pytest.raises(fencedlock.WouldDeadlockError, match=advice):
@@ -94,7 +94,7 @@ def test_the_advice_for_a_deadlock_depends_on_the_holder(
 
 
 def test_a_thread_and_its_task_are_different_owners(client: fencedlock.Client, name: str) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
 
     async def main() -> None:
         assert not lock.acquire(False)
@@ -116,7 +116,7 @@ def test_a_thread_and_its_task_are_different_owners(client: fencedlock.Client, n
 def test_another_thread_waits_for_a_lock_held_by_a_task(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
 
     async def main() -> None:
         def visit() -> bool:
@@ -148,7 +148,7 @@ def test_blocking_on_a_task_of_the_same_loop_raises_would_deadlock(
         task = asyncio.create_task(hold())
         await held.wait()
         with pytest.raises(fencedlock.WouldDeadlockError, match="in the calling thread"):
-            getattr(client, cls)(name).acquire()
+            getattr(fencedlock, cls)(name, client=client).acquire()
         may_end.set()
         await task
 
@@ -162,14 +162,14 @@ def test_a_task_that_ends_without_releasing_loses_the_lock(
     short = connect(backend.url, ttl=1, on_lost=lambda _, reason: reasons.append(reason))
 
     async def main() -> None:
-        await in_task(short.RLock(name).acquire)
+        await in_task(fencedlock.RLock(name, client=short).acquire)
 
-    kept = short.RLock(name)
+    kept = fencedlock.RLock(name, client=short)
     run(main())
     eventually(
         lambda: (
             [each.partition(" (")[0] for each in reasons] == ["its task ended without a release"]
         )
     )
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         assert kept.locked()

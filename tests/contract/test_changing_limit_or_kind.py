@@ -100,7 +100,7 @@ def test_a_surplus_release_raises_the_limit_of_that_object_only(
 
 
 def test_a_pickled_semaphore_cannot_release_the_originals_permit(client: Client, name: str) -> None:
-    semaphore = client.Semaphore(name, 2)
+    semaphore = fencedlock.Semaphore(name, 2, client=client)
     copy = pickle.loads(pickle.dumps(semaphore))
     with semaphore, pytest.raises(fencedlock.NotOwnedError, match="unpickled"):
         copy.release()
@@ -109,7 +109,7 @@ def test_a_pickled_semaphore_cannot_release_the_originals_permit(client: Client,
 
 
 def test_pickling_preserves_a_raised_limit(client: Client, name: str) -> None:
-    semaphore = client.Semaphore(name, 5)
+    semaphore = fencedlock.Semaphore(name, 5, client=client)
     semaphore.release(2)
     assert pickle.loads(pickle.dumps(semaphore)).limit == 7
 

@@ -13,7 +13,7 @@ from tests.support.waiting import eventually
 
 
 def test_wait_and_notify_work_with_a_lock(client: fencedlock.Client, name: str) -> None:
-    condition, heard = threading.Condition(cast("Any", client.Lock(name))), []
+    condition, heard = threading.Condition(cast("Any", fencedlock.Lock(name, client=client))), []
 
     def listen() -> None:
         with condition:
@@ -33,8 +33,8 @@ def test_wait_and_notify_work_with_a_lock(client: fencedlock.Client, name: str) 
 def test_wait_restores_the_rlock_depth_with_a_greater_token(
     client: fencedlock.Client, name: str
 ) -> None:
-    condition = threading.Condition(client.RLock(name))  # type: ignore[arg-type]
-    lock = client.RLock(name)
+    condition = threading.Condition(fencedlock.RLock(name, client=client))  # type: ignore[arg-type]
+    lock = fencedlock.RLock(name, client=client)
     ready: list[int] = []
 
     def notify() -> None:

@@ -69,7 +69,10 @@ def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> N
     client = connect(backend.url)
     client._state.scheduler.start()
     _start_threads(client)
-    make = lambda *a, **k: getattr(client, cls)(f"cpython/{next(_numbers)}", *a, **k)  # noqa: E731
+
+    def make(*args: object, **kwargs: object) -> object:
+        return getattr(fencedlock, cls)(f"cpython/{next(_numbers)}", *args, **kwargs, client=client)
+
     case = _fill_in(suite, make)
     tests = unittest.defaultTestLoader.loadTestsFromTestCase(case)
     assert tests.countTestCases() > 5
@@ -106,7 +109,7 @@ def _threading_fails_too(suite: str, cls: str, method: str) -> bool:
 
 def _start_threads(client: fencedlock.Client) -> None:
     """Start the client's threads before the suite, because the suite counts threads."""
-    lock = client.FairLock(f"cpython/{next(_numbers)}")
+    lock = fencedlock.FairLock(f"cpython/{next(_numbers)}", client=client)
     with lock:
         waiter = threading.Thread(target=lock.acquire, kwargs={"timeout": 0.2})
         waiter.start()

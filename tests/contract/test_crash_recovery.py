@@ -56,7 +56,7 @@ def test_a_waiter_takes_over_from_a_holder_killed_after_a_hand_off(
     client: fencedlock.Client, contender: NewContender, other: Contender, name: str
 ) -> None:
     doomed = contender("process", client)
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         queue_up(client, name, doomed, other)
     assert doomed.answer()
     doomed.ask("renew", name)
@@ -93,12 +93,12 @@ def test_lock_delay_prevents_a_takeover(
     doomed = contender("process", connect(backend.url, ttl=600, lock_delay=1))
     doomed.ask("acquire", name)
     doomed.kill()
-    assert not client.RLock(name).acquire(False)
+    assert not fencedlock.RLock(name, client=client).acquire(False)
 
 
 HOLD = """
 import fencedlock, os, sys
-lock = fencedlock.connect(sys.argv[1], ttl=600).RLock(sys.argv[2])
+lock = fencedlock.RLock(sys.argv[2], client=fencedlock.connect(sys.argv[1], ttl=600))
 os._exit(not lock.acquire())
 """
 
@@ -113,7 +113,7 @@ def test_a_holder_in_another_pid_namespace_is_not_taken_over(
     if subprocess.run([*unshare, "true"], capture_output=True).returncode:
         pytest.skip("this user can't make a namespace of process ids")
     subprocess.run([*unshare, sys.executable, "-c", HOLD, backend.url, name], check=True)
-    assert not client.RLock(name).acquire(timeout=1)
+    assert not fencedlock.RLock(name, client=client).acquire(timeout=1)
     assert client.force_release(name)
 
 
@@ -135,7 +135,11 @@ def take_turns(url: str, name: str, log: Path) -> None:
     """Log each hold. flock() raises if two holders overlap, and ends when its process dies."""
     logging.disable()
     client = fencedlock.connect(url, ttl=600)
-    lock = client.FairLock(name) if os.getpid() % 2 else client.RLock(name)
+    lock = (
+        fencedlock.FairLock(name, client=client)
+        if os.getpid() % 2
+        else fencedlock.RLock(name, client=client)
+    )
     while True:
         with lock as token, log.open("a") as lines:
             fcntl.flock(lines, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -243,7 +243,10 @@ def test_calls_inside_an_async_generator_reuse_its_hold_in_any_task(
 def test_a_generator_reenters_its_own_lock_and_those_of_its_consumer(
     client: Client, name: str
 ) -> None:
-    own, consumers = client.RLock(name), client.RLock(f"{name}/other")
+    own, consumers = (
+        fencedlock.RLock(name, client=client),
+        fencedlock.RLock(f"{name}/other", client=client),
+    )
 
     @exclusive(name, client=client)
     def depths() -> Steps:

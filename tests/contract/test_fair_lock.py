@@ -40,7 +40,7 @@ def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
     client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     crowds = [contender("process", client) for _ in range(5)]
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         for crowd in crowds:
             crowd.tell("crowd", name, 10)
         queue = [
@@ -57,7 +57,7 @@ def test_waiters_are_served_in_order(
     kind: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     waiters = [contender(kind, client) for _ in range(4)]
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         queue_up(client, name, *waiters)
     for served, each in enumerate(waiters):
         assert each.answer() is True
@@ -69,7 +69,7 @@ def test_a_killed_waiter_delays_nobody(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     doomed, next_one = contender("process", client), contender("thread", client)
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     with lock:
         queue_up(client, name, doomed, next_one)
         kill_waiter(backend, client, name, doomed)
@@ -116,7 +116,7 @@ def test_a_frozen_waiter_delays_by_no_more_than_its_own_deadline(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     frozen, next_one = contender("process", client), contender("thread", client)
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         queue_up(client, name, frozen, ttl=1)
         queue_up(client, name, next_one, ttl=1)
         frozen.freeze()
@@ -136,7 +136,7 @@ def test_an_expired_waiter_does_not_affect_waiters_with_a_longer_ttl(
         contender("process", client),
         contender("thread", client),
     )
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         queue_up(client, name, patient, ttl=30)
         place = client.inspect(name).waiters[0].owner
         queue_up(client, name, brief, ttl=0.3)
@@ -164,7 +164,7 @@ def test_a_waiter_acquires_after_the_server_loses_its_data(
     """If the queue is wiped, its waiters join it again."""
     waiter = contender("thread", client)
     waiter.ask("make", name, cls, ttl=3)
-    with pytest.raises(fencedlock.LockLostError), client.RLock(name, ttl=3):
+    with pytest.raises(fencedlock.LockLostError), fencedlock.RLock(name, ttl=3, client=client):
         waiter.tell("acquire", name)
         eventually(lambda: client.inspect(name).waiters)
         backend.wipe(name)
@@ -174,7 +174,7 @@ def test_a_waiter_acquires_after_the_server_loses_its_data(
 def test_a_dead_waiter_does_not_make_a_clean_release_look_abandoned(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
-    doomed, lock = contender("process", client), client.FairLock(name)
+    doomed, lock = contender("process", client), fencedlock.FairLock(name, client=client)
     with lock:
         queue_up(client, name, doomed)
         kill_waiter(backend, client, name, doomed)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.smoke
 def test_nested_acquire_and_renew_do_not_change_the_token(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     with lock as token:
         with lock as nested:
             assert nested == token
@@ -37,7 +37,7 @@ def test_tokens_increase_across_holds_and_owners(
 ) -> None:
     tokens = []
     for _ in range(10):
-        with client.RLock(name) as token:
+        with fencedlock.RLock(name, client=client) as token:
             tokens.append(token)
         other.ask("acquire", name)
         tokens.append(other.ask("token", name))
@@ -53,20 +53,20 @@ def test_tokens_increase_after_expiry(
     doomed.ask("acquire", name)
     before = doomed.ask("token", name)
     doomed.kill()
-    with client.RLock(name) as token:
+    with fencedlock.RLock(name, client=client) as token:
         assert token > before
-        assert client.RLock(name).abandoned is True
+        assert fencedlock.RLock(name, client=client).abandoned is True
     later = []
     for _ in getattr(backend, "parts", [backend]):
-        with client.RLock(name):
-            later.append(client.RLock(name).abandoned)
+        with fencedlock.RLock(name, client=client):
+            later.append(fencedlock.RLock(name, client=client).abandoned)
     assert later.count(True) < len(later)  # each server of a quorum may report abandoned once
 
 
 def test_tokens_increase_after_force_release(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     other.ask("make", name, ttl=1)
     other.ask("acquire", name)
     before = other.ask("token", name)
@@ -85,24 +85,24 @@ def test_tokens_increase_after_the_server_loses_its_data(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
     client, stranger = connect(backend.url, ttl=2), connect(backend.url, ttl=2)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     with lock as first:
         pass
     backend.wipe(name)  # while free
-    with stranger.RLock(name) as second:
+    with fencedlock.RLock(name, client=stranger) as second:
         assert second > first
     lock.acquire()
     third = lock.token
     assert third > second
     backend.wipe(name)  # while held
-    with stranger.RLock(name) as fourth:
+    with fencedlock.RLock(name, client=stranger) as fourth:
         assert fourth > third
     with pytest.raises(fencedlock.LockLostError):
         lock.release()
 
 
 def test_large_tokens_are_written_as_whole_numbers(client: fencedlock.Client, name: str) -> None:
-    with client.RLock(name) as token:
+    with fencedlock.RLock(name, client=client) as token:
         info = client.inspect(name)
     assert int(token) == info.token == info.issued
     assert 0 < int(token) < 2**53
@@ -113,21 +113,21 @@ class TestRaiseFloor:
     def test_the_next_token_is_greater_for_all_clients(
         self, client: fencedlock.Client, connect: Any, backend: LockServer, name: str
     ) -> None:
-        with client.RLock(name) as token:
+        with fencedlock.RLock(name, client=client) as token:
             floor = FencingToken(name, int(token) + 10**12)
         client.raise_floor(floor)
-        lock = connect(backend.url).FairLock(name)
+        lock = fencedlock.FairLock(name, client=connect(backend.url))
         with lock as after:
             assert after > floor
             assert not lock.abandoned, "a gap is no abandoned hold"
         client.raise_floor(token)
-        with client.RLock(name) as later:
+        with fencedlock.RLock(name, client=client) as later:
             assert later > after, "a floor is never lowered"
 
     def test_the_floor_applies_to_the_next_holder_not_the_current_holder(
         self, client: fencedlock.Client, other: Contender, name: str
     ) -> None:
-        lock = client.FairLock(name)
+        lock = fencedlock.FairLock(name, client=client)
         with lock as token:
             other.tell("acquire", name)
             eventually(lambda: client.inspect(name).waiters)
@@ -145,7 +145,7 @@ class TestRaiseFloor:
         floor = FencingToken(name, 2**52)
         client.raise_floor(floor)
         assert backend.leftovers(name) == set()
-        lock = client.RLock(name)
+        lock = fencedlock.RLock(name, client=client)
         with lock as token:
             assert token > floor
             assert not lock.abandoned
@@ -154,13 +154,16 @@ class TestRaiseFloor:
         self, client: fencedlock.Client, name: str
     ) -> None:
         client.raise_floor(FencingToken(f"{name}/high", 2**52))
-        with client.RLock(f"{name}/high"), client.RLock(name) as token:
+        with (
+            fencedlock.RLock(f"{name}/high", client=client),
+            fencedlock.RLock(name, client=client) as token,
+        ):
             assert int(token) < 2**51
 
     def test_raise_floor_does_not_hide_a_lost_lock(
         self, client: fencedlock.Client, backend: LockServer, name: str
     ) -> None:
-        lock = client.RLock(name)
+        lock = fencedlock.RLock(name, client=client)
         with pytest.raises(fencedlock.LockLostError), lock as token:
             backend.wipe(name)
             client.raise_floor(FencingToken(name, int(token) + 5))

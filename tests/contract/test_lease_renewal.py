@@ -19,7 +19,7 @@ pytestmark = pytest.mark.smoke
 def test_a_shorter_ttl_applies_even_if_the_response_is_lost(
     remote: fencedlock.Client, client: fencedlock.Client, wire: Any, name: str
 ) -> None:
-    lock = remote.RLock(name, ttl=30)
+    lock = fencedlock.RLock(name, ttl=30, client=remote)
     with lock:
         wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
         with pytest.raises(fencedlock.BackendUnavailableError):
@@ -43,7 +43,10 @@ class TestRenewalsContinue:
     ) -> None:
         # Each timeout costs a connection, so the lease must leave time for slow handshakes.
         client = connect(wire.url, ttl=30, socket_timeout=2)
-        stuck, healthy = client.RLock(f"{name}/stuck"), client.RLock(f"{name}/healthy", ttl=3)
+        stuck, healthy = (
+            fencedlock.RLock(f"{name}/stuck", client=client),
+            fencedlock.RLock(f"{name}/healthy", ttl=3, client=client),
+        )
         stuck.acquire()
         with healthy:
             wire.rule = lambda request: (

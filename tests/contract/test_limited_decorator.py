@@ -29,5 +29,5 @@ def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:
 
 
 def test_limited_does_not_reuse_an_explicitly_acquired_permit(client: Client, name: str) -> None:
-    with client.Semaphore(name).permit():
+    with fencedlock.Semaphore(name, client=client).permit():
         assert fencedlock.limited(name, 1, client=client, busy="skip")(lambda: True)() is None

@@ -16,7 +16,7 @@ from tests.support.waiting import collect_garbage, eventually
 
 
 def test_another_thread_may_release(client: fencedlock.Client, other: Contender, name: str) -> None:
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     assert lock.acquire()
     token = lock.token
     assert other.ask("acquire", name, False) is False
@@ -31,7 +31,7 @@ def test_another_thread_may_release(client: fencedlock.Client, other: Contender,
 def test_two_lock_objects_exclude_each_other_in_one_thread(
     client: fencedlock.Client, name: str
 ) -> None:
-    one, two = client.Lock(name), client.Lock(name)
+    one, two = fencedlock.Lock(name, client=client), fencedlock.Lock(name, client=client)
     with one:
         assert not two.acquire(False)
         assert not one.acquire(timeout=0.05)
@@ -45,17 +45,17 @@ def test_two_lock_objects_exclude_each_other_in_one_thread(
 def test_a_lock_and_an_rlock_with_the_same_name_exclude_each_other(
     client: fencedlock.Client, other: Contender, name: str
 ) -> None:
-    with client.Lock(name):
-        assert not client.RLock(name).acquire(False)
+    with fencedlock.Lock(name, client=client):
+        assert not fencedlock.RLock(name, client=client).acquire(False)
         assert other.ask("acquire", name, False) is False
-    with client.RLock(name):
-        assert not client.Lock(name).acquire(False)
+    with fencedlock.RLock(name, client=client):
+        assert not fencedlock.Lock(name, client=client).acquire(False)
 
 
 def test_a_second_acquire_waits_until_somebody_releases(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     lock.acquire()
     first = lock.token
     waiter = threading.Thread(target=lock.acquire)
@@ -70,8 +70,8 @@ def test_a_second_acquire_waits_until_somebody_releases(
 def test_a_garbage_collected_lock_is_released(
     client: fencedlock.Client, other: Contender, backend: LockServer, name: str
 ) -> None:
-    kept = client.Lock(name)
-    lock = client.Lock(name)
+    kept = fencedlock.Lock(name, client=client)
+    lock = fencedlock.Lock(name, client=client)
     lock.acquire()
     with pytest.warns(ResourceWarning, match="was garbage-collected"):
         del lock
@@ -85,7 +85,7 @@ def test_a_garbage_collected_lock_is_released(
 def test_copy_returns_the_same_lock_and_pickle_creates_a_new_owner(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     assert copy.copy(lock) is copy.deepcopy(lock) is lock
     other = pickle.loads(pickle.dumps(lock))
     with lock:

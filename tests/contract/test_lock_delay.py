@@ -27,7 +27,7 @@ def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
 def test_lock_delay_applies_after_a_crash_but_not_after_a_release(
     cls: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
-    lock, other = getattr(client, cls)(name), contender("process", client)
+    lock, other = getattr(fencedlock, cls)(name, client=client), contender("process", client)
     with lock:
         pass
     other.ask("make", name, cls)
@@ -42,12 +42,12 @@ def test_lock_delay_applies_after_a_crash_but_not_after_a_release(
 
 @pytest.mark.slow
 def test_lock_delay_applies_after_max_hold_expires(client: fencedlock.Client, name: str) -> None:
-    limited = client.Lock(name, max_hold=TTL_SECONDS)
-    with client.RLock(f"{name}/longer"):
+    limited = fencedlock.Lock(name, max_hold=TTL_SECONDS, client=client)
+    with fencedlock.RLock(f"{name}/longer", client=client):
         limited.acquire()
         assert limited.lost.wait(60)
         began = time.monotonic()
-        with client.RLock(name):
+        with fencedlock.RLock(name, client=client):
             assert time.monotonic() - began > DELAY_SECONDS - 0.5
     with pytest.raises(fencedlock.LockLostError):
         limited.release()
@@ -57,7 +57,7 @@ def test_lock_delay_does_not_extend_the_holders_deadline(
     new_server: NewServer, connect: Connect
 ) -> None:
     server = new_server()
-    lock = connect(server.url, lock_delay=60, ttl=TTL_SECONDS).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(server.url, lock_delay=60, ttl=TTL_SECONDS))
     lock.acquire()
     server.freeze()
     try:
@@ -70,7 +70,7 @@ def test_lock_delay_does_not_extend_the_holders_deadline(
 def test_lock_delay_applies_after_an_outage(new_server: NewServer, connect: Connect) -> None:
     server = new_server()
     client = connect(server.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)
-    lock = client.RLock("x")
+    lock = fencedlock.RLock("x", client=client)
     lock.acquire()
     server.freeze()
     try:
@@ -78,5 +78,5 @@ def test_lock_delay_applies_after_an_outage(new_server: NewServer, connect: Conn
         began = time.monotonic()
     finally:
         server.thaw()
-    with connect(server.url).RLock("x"):
+    with fencedlock.RLock("x", client=connect(server.url)):
         assert time.monotonic() - began > DELAY_SECONDS - 0.5

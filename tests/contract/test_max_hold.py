@@ -22,8 +22,8 @@ class TestMaxHold:
     ) -> None:
         reasons: list[str] = []
         client = connect(backend.url, ttl=1, on_lost=lambda _, reason: reasons.append(reason))
-        lock = getattr(client, cls)(name, max_hold=max_hold)
-        other = connect(backend.url, ttl=10).RLock(name)
+        lock = getattr(fencedlock, cls)(name, max_hold=max_hold, client=client)
+        other = fencedlock.RLock(name, client=connect(backend.url, ttl=10))
         begun = time.monotonic()
         lock.acquire()
         acquired = time.monotonic()
@@ -38,7 +38,7 @@ class TestMaxHold:
 
     @pytest.mark.slow
     def test_a_nested_acquire_restarts_max_hold(self, client: fencedlock.Client, name: str) -> None:
-        lock = client.RLock(name, ttl=2, max_hold=2)
+        lock = fencedlock.RLock(name, ttl=2, max_hold=2, client=client)
         with lock:
             until = time.monotonic() + 5
             while time.monotonic() < until:
@@ -49,7 +49,7 @@ class TestMaxHold:
     def test_the_time_limit_also_applies_after_a_hand_off(
         self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
     ) -> None:
-        limited = connect(backend.url, ttl=2).FairLock(name, max_hold=2)
+        limited = fencedlock.FairLock(name, max_hold=2, client=connect(backend.url, ttl=2))
         got = threading.Event()
 
         def wait() -> None:
@@ -59,7 +59,7 @@ class TestMaxHold:
             with pytest.raises(fencedlock.LockLostError, match="max_hold"):
                 limited.release()
 
-        with client.FairLock(name):
+        with fencedlock.FairLock(name, client=client):
             thread = threading.Thread(target=wait)
             thread.start()
             eventually(lambda: client.inspect(name).waiters)
@@ -71,9 +71,9 @@ class TestMaxHold:
     def test_a_lock_released_before_max_hold_is_not_lost(
         self, client: fencedlock.Client, name: str
     ) -> None:
-        with client.RLock(name, ttl=1, max_hold=1) as token:
+        with fencedlock.RLock(name, ttl=1, max_hold=1, client=client) as token:
             assert token
-        with client.RLock(name, ttl=1, max_hold=60) as later:
+        with fencedlock.RLock(name, ttl=1, max_hold=60, client=client) as later:
             time.sleep(1.5)
         assert later > token
 
@@ -82,7 +82,7 @@ class TestMaxHold:
         self, client: fencedlock.Client, name: str, wrong: Any
     ) -> None:
         with pytest.raises(fencedlock.ConfigurationError, match="max_hold must be a number"):
-            client.RLock(name, ttl=1, max_hold=wrong)
+            fencedlock.RLock(name, ttl=1, max_hold=wrong, client=client)
 
     def test_a_max_hold_below_an_explicit_ttl_is_rejected(self) -> None:
         with pytest.raises(fencedlock.ConfigurationError, match="leave out ttl"):

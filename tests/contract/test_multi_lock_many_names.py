@@ -81,7 +81,7 @@ def test_a_multilock_acquires_and_releases_many_locks(
 
     def body(multi: Any) -> None:
         assert [token.lock for token in multi.tokens] == names
-        assert not observer.Lock(names[-1]).acquire(blocking=False)
+        assert not fencedlock.Lock(names[-1], client=observer).acquire(blocking=False)
 
     assert use(names, 600, body)
     assert not names_in(observer, name)
@@ -92,7 +92,7 @@ def test_a_multilock_keeps_its_timeout_on_a_frozen_server(
 ) -> None:
     server = new_server()
     client = connect(server.url, ttl=600, socket_timeout=100)
-    multi = MultiLock([client.RLock(each) for each in "abc"])
+    multi = MultiLock([fencedlock.RLock(each, client=client) for each in "abc"])
     with multi:
         pass
     server.freeze()
@@ -108,7 +108,7 @@ def test_a_waiting_multilock_holds_only_the_locks_that_sort_earlier(
     use: Use, backend: LockServer, connect: Connect, name: str
 ) -> None:
     names, other = [f"{name}/{number}" for number in range(10)], connect(backend.url)
-    crashed, busy = other.Lock(names[8]), other.Lock(names[5])
+    crashed, busy = fencedlock.Lock(names[8], client=other), fencedlock.Lock(names[5], client=other)
     crashed.acquire()
     lose(crashed)
     busy.acquire()
@@ -148,7 +148,7 @@ def test_the_releases_of_a_multilock_share_one_timeout(
     if caller == "task":
         one_timeout_each = asyncio.run(in_task())
     else:
-        with MultiLock([client.RLock(each) for each in names]):
+        with MultiLock([fencedlock.RLock(each, client=client) for each in names]):
             one_timeout_each = silence()
     assert one_timeout_each.left()
     link.rule = lambda _: None
@@ -181,7 +181,9 @@ def test_an_interrupt_of_a_multilock_release_does_not_leave_the_others_held(
             super().release(**options)
             raise TimeLimit
 
-    multi = MultiLock([client.RLock(f"{name}/a"), Interrupted(f"{name}/b", client=client)])
+    multi = MultiLock(
+        [fencedlock.RLock(f"{name}/a", client=client), Interrupted(f"{name}/b", client=client)]
+    )
     multi.acquire()
     with pytest.raises(TimeLimit):
         multi.release()

@@ -32,7 +32,7 @@ def threads(client: Client) -> Iterator[ThreadPoolExecutor]:
 
 
 def queue_writer(client: Client, name: str, threads: ThreadPoolExecutor) -> Future[Any]:
-    writing = threads.submit(visit, client.RWLock(name).write)
+    writing = threads.submit(visit, fencedlock.RWLock(name, client=client).write)
     eventually(lambda: client.inspect(name).waiters)
     return writing
 
@@ -49,9 +49,11 @@ def test_the_tasks_of_a_reader_pass_a_waiting_writer(
     async def main() -> None:
         async with rw.read as token:
             writing = queue_writer(client, name, threads)
-            in_thread = asyncio.to_thread(visit, client.RWLock(name).read)
+            in_thread = asyncio.to_thread(visit, fencedlock.RWLock(name, client=client).read)
             assert set(await asyncio.gather(read(0), read(2), in_thread)) == {token}
-            assert not threads.submit(client.RWLock(name).read.acquire, False).result()
+            assert not threads.submit(
+                fencedlock.RWLock(name, client=client).read.acquire, False
+            ).result()
         assert writing.result(60) > token
 
     asyncio.run(main())
@@ -60,7 +62,7 @@ def test_the_tasks_of_a_reader_pass_a_waiting_writer(
 def test_a_thread_of_a_reader_passes_a_waiting_writer_if_threads_inherit_the_context(
     client: Client, name: str, threads: ThreadPoolExecutor
 ) -> None:
-    read = client.RWLock(name).read
+    read = fencedlock.RWLock(name, client=client).read
     with read as token, ThreadPoolExecutor(1) as own:
         writing = queue_writer(client, name, threads)
         assert own.submit(lambda: read.depth).result(60) == 0
@@ -74,10 +76,10 @@ def test_a_thread_of_a_reader_passes_a_waiting_writer_if_threads_inherit_the_con
 def test_a_job_passes_a_waiting_writer_only_in_a_copy_of_the_readers_context(
     backend: LockServer, connect: Connect, client: Client, name: str, threads: ThreadPoolExecutor
 ) -> None:
-    rw = client.RWLock(name)
+    rw = fencedlock.RWLock(name, client=client)
     with rw.read as token:
         writing = queue_writer(client, name, threads)
-        for read in (rw.read, connect(backend.url).RWLock(name).read):
+        for read in (rw.read, fencedlock.RWLock(name, client=connect(backend.url)).read):
             assert threads.submit(copy_context().run, visit, read).result(60) == token
             assert not threads.submit(read.acquire, False).result(60)
     assert writing.result(60) > token
@@ -114,7 +116,7 @@ def test_a_reader_that_outlives_its_sponsor_can_wait_for_its_own_tasks(
 def test_readers_that_start_each_other_do_not_starve_a_writer(
     client: Client, name: str, threads: ThreadPoolExecutor
 ) -> None:
-    read = client.RWLock(name).read
+    read = fencedlock.RWLock(name, client=client).read
     context = copy_context()
     with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
         holder, successor = first, second

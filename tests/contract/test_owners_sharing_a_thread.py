@@ -21,7 +21,7 @@ from tests.support.waiting import eventually, is_free
 def test_another_context_in_the_same_thread_does_not_own_the_lock(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock, other = client.RLock(name), contextvars.copy_context()
+    lock, other = fencedlock.RLock(name, client=client), contextvars.copy_context()
     with lock:
         for enter in (lock.acquire, fencedlock.MultiLock([lock]).acquire):
             assert not other.run(enter, False)
@@ -46,7 +46,7 @@ def test_another_context_in_the_same_thread_does_not_own_the_lock(
 def test_copies_of_the_holders_context_reenter_one_at_a_time(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     with lock:
         one, two = contextvars.copy_context(), contextvars.copy_context()
         for first, second in ((one, two), (two, one)):
@@ -64,16 +64,16 @@ def test_a_runner_created_before_acquire_sees_the_threads_token(
     client: fencedlock.Client, name: str
 ) -> None:
     async def read() -> fencedlock.FencingToken:
-        return client.RLock(name).token
+        return fencedlock.RLock(name, client=client).token
 
-    with asyncio.Runner() as runner, client.RLock(name) as token:
+    with asyncio.Runner() as runner, fencedlock.RLock(name, client=client) as token:
         assert runner.run(read()) == token
 
 
 def test_released_locks_do_not_leak_context_variables(client: fencedlock.Client, name: str) -> None:
     before = len(contextvars.copy_context())
     for number in range(30):
-        with client.RLock(f"{name}/{number}"):
+        with fencedlock.RLock(f"{name}/{number}", client=client):
             pass
     assert len(contextvars.copy_context()) < before + 5
 
@@ -89,7 +89,7 @@ def test_a_fence_guard_excludes_other_contexts_of_the_thread() -> None:
 def test_a_with_block_exited_in_another_thread_raises_and_releases(
     is_group: bool, client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
 
     def hold() -> Iterator[None]:
         with fencedlock.MultiLock([lock]) if is_group else lock:
@@ -113,10 +113,10 @@ def test_concurrent_fastapi_requests_exclude_each_other(
     cls: str, client: fencedlock.Client, name: str
 ) -> None:
     fastapi, httpx = pytest.importorskip("fastapi"), pytest.importorskip("httpx")
-    app, inside, kept = fastapi.FastAPI(), list[None](), client.RLock(name)
+    app, inside, kept = fastapi.FastAPI(), list[None](), fencedlock.RLock(name, client=client)
 
     def in_a_thread() -> Iterator[None]:
-        with getattr(client, cls)(kept.name):
+        with getattr(fencedlock, cls)(kept.name, client=client):
             yield
 
     async def in_the_task() -> AsyncIterator[None]:

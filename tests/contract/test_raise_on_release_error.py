@@ -63,7 +63,10 @@ def test_every_primitive_has_the_option(kind: str, raises: bool, client: Client,
 @on_one_server
 @both_settings
 def test_an_election_has_the_option(raises: bool, client: Client, name: str) -> None:
-    with expecting(raises), client.Election(name, raise_on_release_error=raises).campaign():
+    with (
+        expecting(raises),
+        fencedlock.Election(name, raise_on_release_error=raises, client=client).campaign(),
+    ):
         lose(name)
 
 
@@ -108,7 +111,7 @@ def test_the_fastapi_dependency_has_the_option(raises: bool, client: Client, nam
 
 @on_one_server
 def test_the_option_hides_no_error_from_inside_the_block(client: Client, name: str) -> None:
-    lock = client.RLock(name, raise_on_release_error=False)
+    lock = fencedlock.RLock(name, raise_on_release_error=False, client=client)
     inside: Callable[[], object]
     for inside in (lock.ensure_held, lock.acquire, lock.renew, lock.detach):
         with pytest.raises(LockLostError), lock:
@@ -174,7 +177,9 @@ def test_closing_a_generator_inside_the_block_does_not_hide_a_loss(
 
 @on_one_server
 def test_a_pickled_lock_keeps_the_option(client: Client, name: str) -> None:
-    with pickle.loads(pickle.dumps(client.RLock(name, raise_on_release_error=False))):
+    with pickle.loads(
+        pickle.dumps(fencedlock.RLock(name, raise_on_release_error=False, client=client))
+    ):
         lose(name)
 
 

@@ -27,7 +27,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 def test_readers_enter_together_up_to_the_next_writer(
     client: Client, name: str, queued: Queue
 ) -> None:
-    rw, together = client.RWLock(name), threading.Barrier(2)
+    rw, together = fencedlock.RWLock(name, client=client), threading.Barrier(2)
 
     def visit(lock: Any, meet: Callable[[float], object] = bool) -> Any:
         with lock as token:
@@ -44,7 +44,7 @@ def test_readers_enter_together_up_to_the_next_writer(
 
 
 def test_downgrade_goes_ahead_of_a_waiting_writer(client: Client, name: str, queued: Queue) -> None:
-    rw = client.RWLock(name)
+    rw = fencedlock.RWLock(name, client=client)
     with rw.write as token:
         other = queued(contenders.visit, rw.write)
         assert rw.downgrade() > token
@@ -61,14 +61,14 @@ def test_downgrade_through_another_object_returns_a_greater_token(
             downgrade = fencedlock.asyncio.RWLock(name, client=client).downgrade()
             assert (await asyncio.wait_for(downgrade, 60)) > token
 
-    with client.RWLock(name).write as token:
-        assert client.RWLock(name).downgrade() > token
+    with fencedlock.RWLock(name, client=client).write as token:
+        assert fencedlock.RWLock(name, client=client).downgrade() > token
     asyncio.run(main())
     assert is_free(client, name)
 
 
 def test_abandoned_stays_true_until_the_next_writer_releases(client: Client, name: str) -> None:
-    rw = client.RWLock(name)
+    rw = fencedlock.RWLock(name, client=client)
     with pytest.raises(LockLostError), rw.write:
         client.force_release(name)
     for lock, abandoned in ((rw.read, True), (rw.write, True), (rw.read, False), (rw.write, False)):
@@ -77,6 +77,6 @@ def test_abandoned_stays_true_until_the_next_writer_releases(client: Client, nam
 
 
 def test_another_context_in_the_writers_thread_cannot_read(client: Client, name: str) -> None:
-    rw = client.RWLock(name)
+    rw = fencedlock.RWLock(name, client=client)
     with rw.write:
         assert not contextvars.Context().run(rw.read.acquire, False)

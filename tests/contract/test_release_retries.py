@@ -56,7 +56,7 @@ def test_close_keeps_releasing_while_a_slow_server_responds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     leaving = connect(backend.url)
-    locks = [leaving.RLock(f"{name}/{number}") for number in range(301)]
+    locks = [fencedlock.RLock(f"{name}/{number}", client=leaving) for number in range(301)]
     for lock in locks:
         lock.acquire()
     release_some, delays = leaving._state.backend.release_some, [0.7] * 4
@@ -69,7 +69,7 @@ def test_close_keeps_releasing_while_a_slow_server_responds(
     monkeypatch.setattr(leaving._state.backend, "release_some", slowly)
     leaving.close()
     assert not list(client.locks(name))
-    first = client.RLock(locks[0].name)
+    first = fencedlock.RLock(locks[0].name, client=client)
     with first:
         assert not first.abandoned
 
@@ -79,7 +79,7 @@ def test_a_release_ends_the_lock_delay_after_an_outage_longer_than_the_lease(
     backend: LockServer, client: fencedlock.Client, connect: Connect, proxy: Any, name: str
 ) -> None:
     wire = proxy(backend)
-    lock = connect(wire.url, ttl=2, lock_delay=600).RLock(name)
+    lock = fencedlock.RLock(name, client=connect(wire.url, ttl=2, lock_delay=600))
     with lock:
         wire.rule = lambda request: LOSE
     back_at = now_seconds() + 2.5

@@ -21,11 +21,15 @@ ROLES = ["lock", "permit", "writer", "reader"]
 
 def take(client: fencedlock.Client, role: str, name: str) -> Any:
     """Hold the name in this role, and return the handle."""
-    handle: Any = client.Lock(name)
+    handle: Any = fencedlock.Lock(name, client=client)
     if role == "permit":
-        handle = client.Semaphore(name, 1).permit()
+        handle = fencedlock.Semaphore(name, 1, client=client).permit()
     elif role != "lock":
-        handle = client.RWLock(name).read if role == "reader" else client.RWLock(name).write
+        handle = (
+            fencedlock.RWLock(name, client=client).read
+            if role == "reader"
+            else fencedlock.RWLock(name, client=client).write
+        )
     assert handle.acquire(timeout=30)
     return handle
 

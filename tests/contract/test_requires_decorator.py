@@ -27,7 +27,7 @@ class TestRequires:
         words = re.escape(f"does not hold lock '{name}/42/1'")
         with pytest.raises(fencedlock.NotOwnedError, match=words):
             change(order)
-        with client.RLock(f"{name}/42/1"):
+        with fencedlock.RLock(f"{name}/42/1", client=client):
             assert change(order) == 2
             with pytest.raises(fencedlock.NotOwnedError):
                 change(order, part=2)
@@ -45,7 +45,7 @@ class TestRequires:
             assert len(seen) == 1
         with pytest.raises(fencedlock.NotOwnedError):
             fencedlock.assert_held(f"{name}/42/1")
-        with client.Lock(f"{name}/42/2"):
+        with fencedlock.Lock(f"{name}/42/2", client=client):
             assert change(order, part=2) == 3
 
     def test_requires_checks_coroutine_functions(
@@ -58,13 +58,13 @@ class TestRequires:
         async def main() -> str:
             with pytest.raises(fencedlock.NotOwnedError, match="this task does not hold"):
                 await change()
-            with client.RLock(name):
+            with fencedlock.RLock(name, client=client):
                 return await change()
 
         assert asyncio.run(main()) == "changed"
 
     def test_assert_held_raises_for_a_lost_lock(self, client: fencedlock.Client, name: str) -> None:
-        lock = client.RLock(name)
+        lock = fencedlock.RLock(name, client=client)
         with pytest.raises(fencedlock.LockLostError), lock:
             client.force_release(name)
             with pytest.raises(fencedlock.LockLostError):
@@ -75,7 +75,10 @@ class TestRequires:
     def test_assert_held_prefers_a_valid_hold_to_another_clients_lost_hold(
         self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
     ) -> None:
-        one, other = client.RLock(name), connect(backend.url, ttl=10).RLock(name)
+        one, other = (
+            fencedlock.RLock(name, client=client),
+            fencedlock.RLock(name, client=connect(backend.url, ttl=10)),
+        )
         passed: list[fencedlock.FencingToken] = []
         for first, second in (
             (one, other),

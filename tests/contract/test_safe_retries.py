@@ -38,7 +38,7 @@ def is_tidy(server: LockServer, name: str) -> bool:
 
 
 def life_of_a_hold(remote: fencedlock.Client, client: fencedlock.Client, name: str) -> None:
-    lock = remote.FairLock(name)
+    lock = fencedlock.FairLock(name, client=remote)
     assert lock.acquire()
     token = lock.token
     assert lock.acquire()
@@ -57,18 +57,18 @@ def life_of_a_hold(remote: fencedlock.Client, client: fencedlock.Client, name: s
 
 
 def life_of_a_waiter(remote: fencedlock.Client, client: fencedlock.Client, name: str) -> None:
-    with client.RLock(name) as token:
-        assert remote.FairLock(name).acquire(timeout=0.2) is False
+    with fencedlock.RLock(name, client=client) as token:
+        assert fencedlock.FairLock(name, client=remote).acquire(timeout=0.2) is False
         eventually(lambda: not client.inspect(name).waiters)
         assert client.inspect(name).token == int(token)
 
 
 def life_of_a_kept_lock(remote: fencedlock.Client, client: fencedlock.Client, name: str) -> None:
-    lock = remote.FairLock(name)
+    lock = fencedlock.FairLock(name, client=remote)
     assert lock.acquire()
     begun = time.monotonic()
     lock.release(keep=0.9)
-    rival = client.RLock(name)
+    rival = fencedlock.RLock(name, client=client)
     if rival.acquire(False):  # a release that has lost a packet can take that long
         assert time.monotonic() > begun + 0.9
         rival.release()
@@ -101,11 +101,11 @@ def test_losing_any_request_or_response_leaves_the_lock_consistent(
             # A manual renewal, and an acquire that times out, may raise the error. Then nothing
             # may be left behind.
             wire.rule = lambda request: None
-            lock = remote.FairLock(each)
+            lock = fencedlock.FairLock(each, client=remote)
             while lock._is_owned():
                 lock.release()
         wire.rule = lambda request: None
-        successor = client.FairLock(each)
+        successor = fencedlock.FairLock(each, client=client)
         assert successor.acquire(timeout=TTL_SECONDS / 2), f"position {position}: held by nobody"
         assert client.inspect(each).count == 1
         successor.release()
@@ -129,7 +129,10 @@ class TestLatePackets:
         wire.deliver()
         assert not client.inspect(name).locked, "a late packet took the lock for nobody"
         assert not client.inspect(name).waiters
-        with client.FairLock(name) as token, client.FairLock(name):
+        with (
+            fencedlock.FairLock(name, client=client) as token,
+            fencedlock.FairLock(name, client=client),
+        ):
             before = client.inspect(name)
             wire.held = held
             wire.deliver()
@@ -148,7 +151,7 @@ class TestLatePackets:
         name: str,
     ) -> None:
         self.hold_first(wire, "acquire")
-        with remote.FairLock(name):
+        with fencedlock.FairLock(name, client=remote):
             pass
         self.next_hold_is_untouched(backend, client, wire, name)
 
@@ -162,7 +165,7 @@ class TestLatePackets:
     ) -> None:
         wire.rule = lambda request: HOLD if wire.is_call(request, "acquire") else None
         with pytest.raises(fencedlock.BackendUnavailableError):
-            remote.FairLock(name).acquire(timeout=REQUEST_SECONDS)
+            fencedlock.FairLock(name, client=remote).acquire(timeout=REQUEST_SECONDS)
         wire.wait_for(lambda: any(wire.is_call(request, "withdraw") for request in wire.requests))
         # On etcd, the proxy may have seen the withdrawal before the server has.
         marks = [{":withdrawn"}] if isinstance(backend, EtcdServer) else [set(), {":withdrawn"}]
@@ -183,12 +186,12 @@ class TestLatePackets:
         The server remembers that until the request's timeout, so the timeout is long here.
         """
         remote = connect(wire.url, ttl=60, socket_timeout=15)
-        with remote.RLock("warm up"):
+        with fencedlock.RLock("warm up", client=remote):
             remote._state.listen(15)
         wire.rule = lambda request: (
             HOLD_AND_CUT if not wire.held and wire.is_call(request, "acquire") else None
         )
-        with remote.FairLock(name):
+        with fencedlock.FairLock(name, client=remote):
             pass
         assert backend.leftovers(name) == {":withdrawn"}
         self.next_hold_is_untouched(backend, client, wire, name)
@@ -206,8 +209,8 @@ class TestLatePackets:
         """Ctrl-C comes while the request is under way, so the withdrawal overtakes the request."""
         # A slow withdrawal would continue in the background, and could come after the request.
         monkeypatch.setattr("fencedlock._runtime.withdrawing.WITHDRAW_SECONDS", 60)
-        lock = connect(wire.url, ttl=60).FairLock(name)
-        with connect(wire.url, ttl=60).RLock("warm up"):
+        lock = fencedlock.FairLock(name, client=connect(wire.url, ttl=60))
+        with fencedlock.RLock("warm up", client=connect(wire.url, ttl=60)):
             pass
         self.hold_first(wire, "acquire")
 
@@ -234,9 +237,9 @@ class TestLatePackets:
     ) -> None:
         """Another thread closes the client while the request is under way."""
         remote = connect(wire.url, ttl=60, socket_timeout=3)
-        with remote.RLock("warm up"):
+        with fencedlock.RLock("warm up", client=remote):
             remote._state.listen(5)
-        lock, errors = remote.FairLock(name), []
+        lock, errors = fencedlock.FairLock(name, client=remote), []
 
         def acquire() -> None:
             try:
@@ -267,11 +270,11 @@ class TestLatePackets:
 
         If it arrives in time, only its operation number shows that it is old.
         """
-        with remote.FairLock(name):
+        with fencedlock.FairLock(name, client=remote):
             wire.rule = lambda request: (
                 fate if not wire.held and wire.is_call(request, "renew") else None
             )
-            with remote.FairLock(name):
+            with fencedlock.FairLock(name, client=remote):
                 eventually(lambda: client.inspect(name).count == 2)
             eventually(lambda: client.inspect(name).count == 1)
             held = list(wire.held)
@@ -288,10 +291,10 @@ class TestLatePackets:
         wire: Any,
         name: str,
     ) -> None:
-        with remote.FairLock(name) as token:
+        with fencedlock.FairLock(name, client=remote) as token:
             self.hold_first(wire, "renew")
-            remote.FairLock(name).renew(ttl=2 * TTL_SECONDS)
-            assert remote.FairLock(name).token == token
+            fencedlock.FairLock(name, client=remote).renew(ttl=2 * TTL_SECONDS)
+            assert fencedlock.FairLock(name, client=remote).token == token
         self.next_hold_is_untouched(backend, client, wire, name)
 
     def test_a_late_release_has_no_effect(
@@ -302,7 +305,7 @@ class TestLatePackets:
         wire: Any,
         name: str,
     ) -> None:
-        with remote.FairLock(name):
+        with fencedlock.FairLock(name, client=remote):
             self.hold_first(wire, "release")
         self.next_hold_is_untouched(backend, client, wire, name)
 
@@ -314,7 +317,7 @@ class TestLatePackets:
         wire: Any,
         name: str,
     ) -> None:
-        with client.FairLock(name):
+        with fencedlock.FairLock(name, client=client):
             self.hold_withdrawal(remote, wire, name)
             eventually(lambda: not client.inspect(name).waiters)
         self.next_hold_is_untouched(backend, client, wire, name)
@@ -328,7 +331,7 @@ class TestLatePackets:
         name: str,
     ) -> None:
         waiter = contender("thread", remote)
-        with client.FairLock(name):
+        with fencedlock.FairLock(name, client=client):
             self.hold_withdrawal(remote, wire, name)
             eventually(lambda: not client.inspect(name).waiters)
             waiter.tell("acquire", name)
@@ -344,7 +347,7 @@ class TestLatePackets:
 
         def wait_in_vain() -> bool:
             with suppress(fencedlock.BackendUnavailableError):
-                assert remote.FairLock(name).acquire(timeout=0.1) is False
+                assert fencedlock.FairLock(name, client=remote).acquire(timeout=0.1) is False
             return bool(wire.held)
 
         eventually(wait_in_vain)
@@ -359,7 +362,7 @@ class TestLatePackets:
         self, backend: LockServer, client: fencedlock.Client, connect: Connect, wire: Any, name: str
     ) -> None:
         """The lock was taken from its holder, and only then its first packet arrives."""
-        lock = connect(wire.url, ttl=60).FairLock(name)
+        lock = fencedlock.FairLock(name, client=connect(wire.url, ttl=60))
         with lock:
             pass
         wire.rule = lambda request: (
@@ -380,7 +383,7 @@ class TestLatePackets:
 def test_a_late_force_release_does_not_affect_the_next_hold(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     with lock as before:
         pass
     with lock as token:
@@ -407,7 +410,7 @@ def test_a_grant_received_after_its_lease_expired_is_not_used(
     frozen = contender("process", connect(wire.url, ttl=0.5))
     frozen.ask("acquire", f"{name}/warm up")
     if used:  # otherwise the grant is not the ordinary one
-        with client.FairLock(name):
+        with fencedlock.FairLock(name, client=client):
             pass
 
     def freeze(request: Any) -> None:
@@ -418,7 +421,7 @@ def test_a_grant_received_after_its_lease_expired_is_not_used(
     wire.rule = freeze
     frozen.tell("acquire", name)
     eventually(lambda: client.inspect(name).locked)
-    with client.FairLock(name) as token:
+    with fencedlock.FairLock(name, client=client) as token:
         frozen.thaw()
         assert not frozen.answered(0.2)
     assert frozen.answer() is True
@@ -431,7 +434,7 @@ def test_close_does_not_wait_per_lock_on_an_unresponsive_server(
     connect: Connect, wire: Any, name: str
 ) -> None:
     client = connect(wire.url, ttl=3, socket_timeout=0.4)
-    locks = [client.RLock(f"{name}/{number}") for number in range(10)]
+    locks = [fencedlock.RLock(f"{name}/{number}", client=client) for number in range(10)]
     for lock in locks:
         lock.acquire()
     wire.rule = lambda request: LOSE

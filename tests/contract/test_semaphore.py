@@ -31,7 +31,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 
 def test_permits_have_the_lowest_free_slots(client: Client, name: str) -> None:
-    semaphore = client.Semaphore(name, 4)
+    semaphore = fencedlock.Semaphore(name, 4, client=client)
     first = semaphore.permit().__enter__()
     with semaphore.permit(2) as second:
         assert (first.slot, second.slots) == (0, (1, 2))
@@ -50,7 +50,10 @@ def test_permits_have_the_lowest_free_slots(client: Client, name: str) -> None:
 def test_a_waiter_for_several_permits_is_not_overtaken(
     client: Client, name: str, queued: Queue
 ) -> None:
-    ours, theirs = client.Semaphore(name, 3), client.Semaphore(name, 3)
+    ours, theirs = (
+        fencedlock.Semaphore(name, 3, client=client),
+        fencedlock.Semaphore(name, 3, client=client),
+    )
     ours.acquire()
     ours.acquire()
     two = theirs.permit(2)
@@ -69,7 +72,7 @@ def test_a_waiter_for_several_permits_is_not_overtaken(
 def test_a_cancelled_waiter_unblocks_later_waiters(
     client: Client, name: str, queued: Queue
 ) -> None:
-    semaphore, cancel = client.Semaphore(name, 2), fencedlock.Cancellation()
+    semaphore, cancel = fencedlock.Semaphore(name, 2, client=client), fencedlock.Cancellation()
     with semaphore:
         queued(semaphore.permit(2).acquire, cancel=cancel)
         behind = queued(semaphore.acquire)
@@ -79,7 +82,7 @@ def test_a_cancelled_waiter_unblocks_later_waiters(
 
 
 def test_invalid_arguments_are_rejected_before_any_request(connect: Connect) -> None:
-    semaphore: Any = connect("redis://nowhere.invalid").Semaphore("x", 2)
+    semaphore: Any = fencedlock.Semaphore("x", 2, client=connect("redis://nowhere.invalid"))
     for n in (0, -1, 10**9):
         with pytest.raises(ConfigurationError, match="n must be"):
             semaphore.permit(n)
@@ -89,7 +92,7 @@ def test_invalid_arguments_are_rejected_before_any_request(connect: Connect) -> 
         semaphore.acquire(2)
     for kind in ("Semaphore", "RWLock"):
         with pytest.raises(ConfigurationError, match=f"quorum does not support {kind.lower()}s"):
-            getattr(connect("redis+quorum://a,b,c"), kind)("x")
+            getattr(fencedlock, kind)("x", client=connect("redis+quorum://a,b,c"))
 
 
 def _hold(semaphore: fencedlock.Semaphore) -> None:
@@ -106,8 +109,10 @@ def test_a_killed_holder_or_waiter_does_not_leak_permits(
     if who == "holder" and not liveness.identity():
         pytest.skip("only Linux has a /proc")
     client._state.takes_over = who == "holder"
-    ours = client.Semaphore(name, 4)
-    theirs = client.Semaphore(name, 4, ttl=3 if who == "holder elsewhere" else 600)
+    ours = fencedlock.Semaphore(name, 4, client=client)
+    theirs = fencedlock.Semaphore(
+        name, 4, ttl=3 if who == "holder elsewhere" else 600, client=client
+    )
     process = processes.Process(target=_hold, args=(theirs,), daemon=True)
     with ours.permit(4 if who == "waiter" else 1):
         process.start()
@@ -154,7 +159,7 @@ def test_semaphore_rwlock_and_limited_work_with_asyncio(client: Client, name: st
 def test_another_thread_does_not_release_the_permit_of_a_with_block(
     client: Client, name: str
 ) -> None:
-    semaphore = client.Semaphore(name, 2)
+    semaphore = fencedlock.Semaphore(name, 2, client=client)
     with semaphore as token, ThreadPoolExecutor() as other:
         semaphore.acquire()
         other.submit(semaphore.release).result()
@@ -176,12 +181,12 @@ def test_an_unawaited_release_completes_after_the_loop_closes(
             task.cancel()  # as the shutdown of a service does
 
     asyncio.run(main())
-    eventually(lambda: client.Semaphore(name, 2).value() == min(n, 2))
+    eventually(lambda: fencedlock.Semaphore(name, 2, client=client).value() == min(n, 2))
     client.close()
 
 
 def test_lost_permits_are_released_first(client: Client, name: str) -> None:
-    semaphore = client.BoundedSemaphore(name, 3)
+    semaphore = fencedlock.BoundedSemaphore(name, 3, client=client)
     for _ in range(3):
         semaphore.acquire()
     lose(semaphore)
@@ -194,7 +199,7 @@ def test_lost_permits_are_released_first(client: Client, name: str) -> None:
 
 
 def test_release_skips_the_permit_of_an_interrupted_with_block(client: Client, name: str) -> None:
-    semaphore = client.BoundedSemaphore(name, 2)
+    semaphore = fencedlock.BoundedSemaphore(name, 2, client=client)
     with ThreadPoolExecutor(1) as other:
         other.submit(semaphore.acquire).result()
     exit_ = exit_of_statement(semaphore)
@@ -206,7 +211,7 @@ def test_release_skips_the_permit_of_an_interrupted_with_block(client: Client, n
 
 
 def test_a_with_block_releases_its_own_permit(client: Client, name: str) -> None:
-    semaphore = client.BoundedSemaphore(name, 2)
+    semaphore = fencedlock.BoundedSemaphore(name, 2, client=client)
 
     def hold() -> Any:
         with semaphore as token:
@@ -228,7 +233,7 @@ def test_a_with_block_releases_its_own_permit(client: Client, name: str) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["valkey"])
 def test_an_interrupted_with_block_does_not_leak_a_permit(client: Client, name: str) -> None:
-    semaphore = client.BoundedSemaphore(name, 2)
+    semaphore = fencedlock.BoundedSemaphore(name, 2, client=client)
 
     def visit() -> None:
         with semaphore, semaphore.permit():
@@ -248,16 +253,21 @@ def test_an_interrupted_with_block_does_not_leak_a_permit(client: Client, name: 
 
 
 def test_a_permit_is_not_reentrant_and_acquire_uses_its_timeout(client: Client, name: str) -> None:
-    semaphore = client.Semaphore(name, 2)
+    semaphore = fencedlock.Semaphore(name, 2, client=client)
     with semaphore.permit() as permit:
         with pytest.raises(ConfigurationError, match="in use"):
             permit.acquire()
         assert not semaphore.permit(2, timeout=0.01).acquire()
-    assert not client.Semaphore(name, 0).permit(3).acquire(False)  # the limit may still rise
+    assert (
+        not fencedlock.Semaphore(name, 0, client=client).permit(3).acquire(False)
+    )  # the limit may still rise
 
 
 def test_only_a_wait_that_cannot_end_raises_would_deadlock(client: Client, name: str) -> None:
-    rw, semaphore = client.RWLock(name), client.Semaphore(f"{name}/s", 2)
+    rw, semaphore = (
+        fencedlock.RWLock(name, client=client),
+        fencedlock.Semaphore(f"{name}/s", 2, client=client),
+    )
 
     async def main() -> None:
         async with fencedlock.asyncio.RWLock(name, client=client).read:
@@ -268,7 +278,7 @@ def test_only_a_wait_that_cannot_end_raises_would_deadlock(client: Client, name:
             with pytest.raises(fencedlock.WouldDeadlockError):
                 semaphore.permit(2).acquire()
             with pytest.raises(fencedlock.WouldDeadlockError):
-                client.Semaphore(semaphore.name, 1).acquire()
+                fencedlock.Semaphore(semaphore.name, 1, client=client).acquire()
 
     with rw.write, pytest.raises(fencedlock.WouldDeadlockError):
         asyncio.run(main())
@@ -280,14 +290,14 @@ def test_a_with_block_ending_after_atexit_does_not_raise_the_limit(
     client: Client, name: str
 ) -> None:
     """A daemon thread may leave its with block after the exit handler has released the permit."""
-    semaphore = client.Semaphore(name, 2)
+    semaphore = fencedlock.Semaphore(name, 2, client=client)
     with suppress(fencedlock.NotOwnedError), semaphore:
         lifecycle.release_at_exit([client._state])
     assert semaphore.limit == 2
 
 
 def test_garbage_collected_generators_release_their_own_permits(client: Client, name: str) -> None:
-    semaphore = client.Semaphore(name, 3)
+    semaphore = fencedlock.Semaphore(name, 3, client=client)
 
     def hold(_cycle: object) -> Any:
         with semaphore:

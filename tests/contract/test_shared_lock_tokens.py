@@ -36,7 +36,7 @@ def test_a_fence_accepts_concurrent_permits_and_refuses_a_lost_one(
 
 
 def test_a_permit_with_several_slots_has_no_single_token(client: Client, name: str) -> None:
-    permit, fence = client.Semaphore(name, 2).permit(2), MonotonicFence()
+    permit, fence = fencedlock.Semaphore(name, 2, client=client).permit(2), MonotonicFence()
     with pytest.raises(LockLostError), permit.within(60) as bound:
         with pytest.raises(ConfigurationError, match=r"permit\.tokens"):
             _ = permit.token
@@ -49,7 +49,7 @@ def test_a_permit_with_several_slots_has_no_single_token(client: Client, name: s
 
 
 def test_only_the_slots_of_a_lost_hold_are_abandoned(client: Client, name: str) -> None:
-    semaphore = client.Semaphore(name, 1000, ttl=600)
+    semaphore = fencedlock.Semaphore(name, 1000, ttl=600, client=client)
     semaphore.acquire()
     with semaphore.permit(999):
         pass

@@ -61,13 +61,13 @@ def test_a_caller_leaves_the_queue_for_a_connection_soon_after_its_timeout(
 ) -> None:
     """The server responds all the time, but serving all callers would take nine seconds."""
     client = connect(wire.url)
-    with client.Lock(name):
+    with fencedlock.Lock(name, client=client):
         wire.round_trip_seconds = ROUND_TRIP_SECONDS
     locks = [f"{name}/{number}" for number in range(CALLERS)]
     held: list[Any] = []
 
     def in_thread(own: str) -> None:
-        lock = client.Lock(own)
+        lock = fencedlock.Lock(own, client=client)
         if lock.acquire(timeout=0.2):
             held.append(lock)
 
@@ -102,8 +102,8 @@ def test_a_crowd_whose_timeouts_end_together_is_told_that_the_lock_is_busy(
 ) -> None:
     """If each thread asked the server, most of them would not get a connection in time."""
     distant = connect(wire.url)
-    lock = distant.RLock(name)
-    with client.Lock(name), ThreadPoolExecutor(CALLERS + 2) as threads:
+    lock = fencedlock.RLock(name, client=distant)
+    with fencedlock.Lock(name, client=client), ThreadPoolExecutor(CALLERS + 2) as threads:
         assert not lock.acquire(timeout=0.1)
         ends_at = time.monotonic() + 6
 

@@ -121,8 +121,12 @@ class LockMachine(RuleBasedStateMachine):
         super().__init__()
         self.name = f"model/{next(_names)}"
         self.model = Model()
-        self.locks = [client.FairLock(self.name) for client in self.clients[:OWNERS]]
-        self.rushing = [client.RLock(self.name) for client in self.clients[:OWNERS]]
+        self.locks = [
+            fencedlock.FairLock(self.name, client=client) for client in self.clients[:OWNERS]
+        ]
+        self.rushing = [
+            fencedlock.RLock(self.name, client=client) for client in self.clients[:OWNERS]
+        ]
         self.operator = self.clients[-1]
         self.waiting: dict[int, tuple[Future[bool], fencedlock.Cancellation]] = {}
         self.last_token = 0

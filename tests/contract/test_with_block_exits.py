@@ -16,7 +16,7 @@ def test_an_unused_exit_lookup_does_not_release_a_later_hold(
     client: fencedlock.Client, name: str
 ) -> None:
     """Python looks up ``__exit__`` before each with block, even if ``__enter__`` then fails."""
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     assert exit_of_statement(lock) is not None
     in_vain = current_owner().entering
     with contextlib.ExitStack() as stack:
@@ -29,7 +29,7 @@ def test_an_unused_exit_lookup_does_not_release_a_later_hold(
 def test_closing_a_generator_in_another_thread_releases_one_level(
     client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
 
     def hold() -> Iterator[None]:
         with lock:
@@ -40,8 +40,8 @@ def test_closing_a_generator_in_another_thread_releases_one_level(
         next(generator)
         in_thread(generator.close)  # type: ignore[attr-defined]
         eventually(lambda: lock.depth == 1)
-        with client.RLock(f"{name}/other") as _:
-            exit_ = exit_of_statement(client.RLock(f"{name}/dropped"))
+        with fencedlock.RLock(f"{name}/other", client=client) as _:
+            exit_ = exit_of_statement(fencedlock.RLock(f"{name}/dropped", client=client))
             del exit_  # the heartbeat handles this after all earlier dropped exits
         lock.renew()
         assert lock.depth == 1

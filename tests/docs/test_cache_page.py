@@ -127,7 +127,7 @@ def test_get_or_fill_works_during_an_outage_and_locks_again_afterwards(
 def test_an_outage_unblocks_waiters_in_the_queue_and_the_backlog(
     recipe: Recipe, outage: Outage, connect: Connect
 ) -> None:
-    holder = connect(recipe.server.url, outage_timeout=2).Lock("cache/x")
+    holder = fencedlock.Lock("cache/x", client=connect(recipe.server.url, outage_timeout=2))
     with holder, ThreadPoolExecutor(1) as pool:
         requests = pool.submit(recipe.get, ["x"] * 20)
         eventually(lambda: len(recipe.client.inspect("cache/x").waiters) == 20)

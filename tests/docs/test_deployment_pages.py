@@ -19,6 +19,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+import fencedlock
 from tests.backends.etcd.ready import ready_client
 from tests.docs.pages import DOCS, Addresses, named_block, save_files
 from tests.environments.test_uwsgi import find_uwsgi
@@ -119,7 +120,7 @@ def test_the_deployment_passes_its_probes_and_releases_on_sigterm(
             get(port, path)
         return pod
 
-    with client.FairLock("invoices"):
+    with fencedlock.FairLock("invoices", client=client):
         waiting = start_pod()
         eventually(lambda: client.inspect("invoices").waiters)
         assert terminate(waiting, container) == TERMINATED
@@ -133,7 +134,7 @@ def assert_was_released(url: str, connect: Connect, name: str) -> None:
     """Assert that the last holder released the lock, so that nobody had to take it over."""
     client = connect(url)
     assert not client.inspect(name).locked
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     with lock:
         assert not lock.abandoned
 
@@ -193,7 +194,7 @@ def test_the_acl_command_creates_a_user_who_can_lock(
         pytest.skip("redis-cli is not installed")
     command = named_block(PAGES / "redis.rst", "redis-acl-command")
     start("bash", "-c", Addresses("", url, "").put_into(command)).expect("OK")
-    with connect(url.replace("://", "://locker:password@")).RLock("orders/42"):
+    with fencedlock.RLock("orders/42", client=connect(url.replace("://", "://locker:password@"))):
         pass
 
 

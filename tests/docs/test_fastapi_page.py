@@ -150,7 +150,7 @@ def test_a_busy_lock_gives_423_but_only_after_a_login(
     start: Callable[[], Service], client: fencedlock.Client
 ) -> None:
     service = start()
-    with client.Lock("orders/1"):
+    with fencedlock.Lock("orders/1", client=client):
         assert service.pay(key="wrong").status_code == 401
         busy = service.pay()
     assert (busy.status_code, busy.headers["Retry-After"]) == (423, "5")
@@ -197,6 +197,6 @@ def test_the_own_dependency_responds_with_409(
 ) -> None:
     edit(module, "@app.post", named_block(PAGE, "fastapi-own-dependency") + "@app.post")
     service = start()
-    with client.Lock("orders/1"):
+    with fencedlock.Lock("orders/1", client=client):
         assert service.pay().status_code == 409
     assert service.pay().status_code == 200

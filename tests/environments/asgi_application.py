@@ -14,7 +14,7 @@ client = fencedlock.connect(os.environ["LOCK_URL"], ttl=60)
 
 def work() -> None:
     """Handle a request in a worker thread: take the lock, and hold it until it is lost."""
-    lock = client.RLock(os.environ["LOCK_NAME"])
+    lock = fencedlock.RLock(os.environ["LOCK_NAME"], client=client)
     with lock:
         while True:
             lock.ensure_held()

@@ -30,7 +30,7 @@ app.conf.update(
 )
 
 client = fencedlock.connect(os.environ["LOCK_URL"], ttl=60)
-lock = client.FairLock(os.environ["LOCK_NAME"])
+lock = fencedlock.FairLock(os.environ["LOCK_NAME"], client=client)
 folder = Path(os.environ["FOLDER"])
 
 

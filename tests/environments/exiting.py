@@ -33,7 +33,7 @@ def handler(url: str, name: str, when: str) -> None:
         import fencedlock
 
         lock = (
-            fencedlock.connect(url, ttl=30).RLock(name)
+            fencedlock.RLock(name, client=fencedlock.connect(url, ttl=30))
             if when == "first lock"
             else fencedlock.RLock(name)
         )
@@ -59,11 +59,17 @@ def frozen(url: str, name: str, clients: str) -> None:
     from tests.support.waiting import eventually
 
     kept = [fencedlock.connect(url, ttl=30) for _ in range(int(clients))]
-    locks = [client.RLock(f"{name}/{client.id}/{number}") for client in kept for number in range(5)]
+    locks = [
+        fencedlock.RLock(f"{name}/{client.id}/{number}", client=client)
+        for client in kept
+        for number in range(5)
+    ]
     for lock in locks:
         lock.acquire()
     for client in kept:
-        threading.Thread(target=kept[0].RLock(f"{name}/{client.id}/0").acquire, daemon=True).start()
+        threading.Thread(
+            target=fencedlock.RLock(f"{name}/{client.id}/0", client=kept[0]).acquire, daemon=True
+        ).start()
     eventually(lambda: len(list(kept[0].inspect(f"{name}/{kept[1].id}/0").waiters)) == 1)
     print("freeze", flush=True)
     sys.stdin.readline()
@@ -84,12 +90,12 @@ def told(url: str, name: str) -> None:
         began.set()
         time.sleep(0.5)
         try:
-            client.RLock(f"{name}/report").acquire()
+            fencedlock.RLock(f"{name}/report", client=client).acquire()
         except fencedlock.AcquireCancelledError:
             print("told", flush=True)
 
     client = fencedlock.connect(url, ttl=1, on_lost=tell)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     lock.acquire()
     client.force_release(lock.name)
     assert began.wait(PATIENCE_SECONDS)
@@ -107,7 +113,7 @@ def copied(url: str, name: str) -> None:
         end.wait()
 
     client = fencedlock.connect(url, ttl=1, on_lost=tell)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     lock.acquire()
     client.force_release(lock.name)
     assert began.wait(PATIENCE_SECONDS)
@@ -125,7 +131,7 @@ def copied(url: str, name: str) -> None:
 
 
 def _hold(client: fencedlock.Client, name: str) -> None:
-    with client.RLock(f"{name}/{client.id}"):
+    with fencedlock.RLock(f"{name}/{client.id}", client=client):
         pass
 
 
@@ -136,14 +142,14 @@ def _look(client: fencedlock.Client, name: str) -> None:
 
 
 def _try(client: fencedlock.Client, name: str) -> None:
-    assert not client.RLock(name).acquire(False)
+    assert not fencedlock.RLock(name, client=client).acquire(False)
 
 
 def _wait(client: fencedlock.Client, name: str) -> None:
     from fencedlock import BackendUnavailableError
 
     try:
-        assert not client.FairLock(name).acquire(timeout=0.02)
+        assert not fencedlock.FairLock(name, client=client).acquire(timeout=0.02)
     except BackendUnavailableError:
         pass  # a busy machine takes longer to connect
 
@@ -168,7 +174,7 @@ def dropped(url: str, name: str, kind: str) -> None:
     from tests.support.waiting import eventually
 
     keeper = fencedlock.connect(url, ttl=30)
-    held = keeper.RLock(name)
+    held = fencedlock.RLock(name, client=keeper)
     held.acquire()
     KINDS[kind](fencedlock.connect(url, ttl=30), name)
     files, threads = _count()

@@ -55,7 +55,7 @@ def run_task(loop: asyncio.AbstractEventLoop, lock: Any) -> None:
 def prepare(url: str, name: str, history: str) -> Attempts:
     """Return the attempts. ``history`` is "used", "unused" or "closed"."""
     client = fencedlock.configure(url)
-    lock, bound = fencedlock.RLock(name), client.Lock(f"{name}/bound")
+    lock, bound = fencedlock.RLock(name), fencedlock.Lock(f"{name}/bound", client=client)
     loop = LastingLoop()
     task = partial(run_task, loop, fencedlock.asyncio.RLock(f"{name}/task"))
     generator = hold(fencedlock.RLock(f"{name}/generator"))
@@ -63,10 +63,10 @@ def prepare(url: str, name: str, history: str) -> Attempts:
         "RLock": lock.acquire,
         "Lock": bound.__enter__,
         "new lock": lambda: fencedlock.FairLock(name).acquire(),
-        "new lock of a client": lambda: client.FairLock(name).acquire(),
-        "new client": lambda: fencedlock.connect(url).RLock(name).acquire(),
+        "new lock of a client": lambda: fencedlock.FairLock(name, client=client).acquire(),
+        "new client": lambda: fencedlock.RLock(name, client=fencedlock.connect(url)).acquire(),
         "Semaphore": fencedlock.Semaphore(f"{name}/semaphore", 2).acquire,
-        "RWLock": client.RWLock(f"{name}/both").read.acquire,
+        "RWLock": fencedlock.RWLock(f"{name}/both", client=client).read.acquire,
         "MultiLock": fencedlock.MultiLock([lock, fencedlock.RLock(f"{name}/second")]).acquire,
         "Election": fencedlock.Election(f"{name}/election").campaign,
         "Election.run": partial(fencedlock.Election(f"{name}/run").run, print),

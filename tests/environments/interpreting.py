@@ -14,7 +14,7 @@ import fencedlock
 THERE = """
 import fencedlock
 client = fencedlock.connect({url!r}, ttl=30)
-lock = client.RLock({name!r})
+lock = fencedlock.RLock({name!r}, client=client)
 assert client.id != {other_id!r}
 {what}
 """
@@ -23,7 +23,7 @@ assert client.id != {other_id!r}
 def main(url: str, name: str, configuration: str) -> None:
     interpreters: Any = importlib.import_module("_interpreters")
     client = fencedlock.connect(url, ttl=30)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     second = interpreters.create(configuration)
 
     def run_there(what: str) -> None:

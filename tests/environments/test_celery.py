@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import fencedlock
 from fencedlock import errors
 from tests.support.fixture_types import Connect
 from tests.support.programs import Program
@@ -117,7 +118,7 @@ def test_a_soft_time_limit_interrupts_acquire_and_removes_the_waiter(
     The test sends the signal that Celery sends at the limit.
     """
     holder = connect(lock_server.url, ttl=30)
-    with holder.RLock(name):
+    with fencedlock.RLock(name, client=holder):
         running = worker("prefork", lock_server.url, "wait", 1)
         eventually(lambda: holder.inspect(name).waiters, 60)
         (line,) = notes(tmp_path, "waiting")

@@ -124,7 +124,10 @@ def test_requires_refuses_a_compiled_generator(
     compiled: Any, client: fencedlock.Client, name: str
 ) -> None:
     for function in deferred(compiled)[1:]:
-        with client.RLock(name), pytest.raises(ConfigurationError, match="is a generator"):
+        with (
+            fencedlock.RLock(name, client=client),
+            pytest.raises(ConfigurationError, match="is a generator"),
+        ):
             requires(name)(function)(pytest.fail)
 
 
@@ -148,7 +151,7 @@ def test_compiled_with_statements_hold_and_release_the_lock(
     def is_locked() -> bool:
         return client.inspect(name).locked
 
-    for lock in client.RLock(name), fencedlock.Semaphore(name, 2, client=client):
+    for lock in fencedlock.RLock(name, client=client), fencedlock.Semaphore(name, 2, client=client):
         assert compiled.with_statement(lock, is_locked) is True
         assert not is_locked()
     for task_lock in (

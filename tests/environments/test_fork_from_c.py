@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import fencedlock
 from fencedlock._platform.process import IS_FREE_THREADED
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.forks import REFUSES_USED_PARENT
@@ -134,7 +135,7 @@ def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
 ) -> None:
     server = server_of("postgresql")
     client = connect(server.url)
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         running = program("copying", "orphan", server.url, name)
         running.expect("forked")
         (waiter,) = client.inspect(name).waiters

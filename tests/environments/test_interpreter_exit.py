@@ -108,7 +108,7 @@ import atexit, sys
 atexit.register(lambda: print("waited", threads.interpreter_ends()))  # runs after our own handler
 import fencedlock
 from fencedlock._platform import threads
-lock = fencedlock.connect(sys.argv[1]).RLock(sys.argv[2])
+lock = fencedlock.RLock(sys.argv[2], client=fencedlock.connect(sys.argv[1]))
 lock.acquire()
 """
 

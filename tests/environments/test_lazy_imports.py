@@ -65,8 +65,9 @@ def test_the_first_use_may_be_in_an_exit_handler(server: RedisServer, name: str)
         import atexit, sys, fencedlock
         @atexit.register
         def clean_up():
-            with fencedlock.connect(sys.argv[1]) as client, client.RLock(sys.argv[2]):
-                print("held")
+            with fencedlock.connect(sys.argv[1]) as client:
+                with fencedlock.RLock(sys.argv[2], client=client):
+                    print("held")
     """
     assert output_of(program, server.url, name) == "held"
 

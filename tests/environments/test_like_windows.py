@@ -57,7 +57,7 @@ def test_threads_and_tasks_use_locks(backend: LockServer, name: str) -> None:
 def test_ls_escapes_characters_that_the_code_page_lacks(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    with client.RLock(f"{name}/\u9501"):
+    with fencedlock.RLock(f"{name}/\u9501", client=client):
         result = like_windows(COMMAND, "ls", name, "--url", server.url, PYTHONIOENCODING="cp1252")
 
     assert result.returncode == 0, result.stderr

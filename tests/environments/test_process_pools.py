@@ -230,7 +230,7 @@ def test_an_import_does_not_undo_the_initializer_of_an_unconfigured_parent(
 ) -> None:
     (script.folder / "application.py").write_text(APPLICATION)
     main = """
-        with fencedlock.connect(URL, namespace="shop").Lock(lock.name):
+        with fencedlock.Lock(lock.name, client=fencedlock.connect(URL, namespace="shop")):
             print(in_worker(imported, initializer=use_shop))
     """
     assert script.run(method, main, at_import=IMPORTING) == "busy"

@@ -45,7 +45,7 @@ def test_windows_and_linux_processes_exclude_each_other(
     command = [LINUX_PROGRAMS["python"], "-m", "tests.tools.wine.counting", url, str(tmp_path)]
     ways = (count, count_in_a_task)
     with ThreadPoolExecutor() as threads:
-        with client.FairLock(NAME):  # so that all three begin together
+        with fencedlock.FairLock(NAME, client=client):  # so that all three begin together
             linux = start_server([*command, str(TIMES)], tmp_path / "log")
             windows = [threads.submit(way, url, tmp_path, TIMES) for way in ways]
             eventually(lambda: len(client.inspect(NAME).waiters) == 3)

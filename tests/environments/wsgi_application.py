@@ -16,7 +16,7 @@ import fencedlock
 from tests.support.forks import settle
 
 client = fencedlock.connect(os.environ["LOCK_URL"], ttl=60)
-lock = client.FairLock(os.environ["LOCK_NAME"])
+lock = fencedlock.FairLock(os.environ["LOCK_NAME"], client=client)
 counter, meeting = Path(os.environ["COUNTER"]), Path(os.environ["MEETING"])
 
 if os.environ["USE_AT_IMPORT"]:

@@ -192,7 +192,7 @@ def test_32_processes_share_10_permits(
     family: str, own_server: Callable[..., Any], connect: Connect, tmp_path: Path
 ) -> None:
     server = own_server(appendonly="yes") if family == "redis" else own_server(any_kind_of(family))
-    semaphore = connect(server.url, ttl=1).Semaphore("ten", 10)
+    semaphore = fencedlock.Semaphore("ten", 10, client=connect(server.url, ttl=1))
     with processes(32, partial(shared_locks.take_permits, semaphore, tmp_path)) as send:
         for turn in itertools.count(1):
             frozen = send(signal.SIGSTOP)
@@ -210,7 +210,7 @@ def test_32_processes_share_10_permits(
             if grants >= GRANTS and turn > 4:
                 break
     assert list(rules.shared_locks(History(load(tmp_path)), rules.Bounds(1))) == []
-    with connect(server.url).Semaphore("ten", 10).permit(10, timeout=60):
+    with fencedlock.Semaphore("ten", 10, client=connect(server.url)).permit(10, timeout=60):
         print(f"{grants} grants, {turn} kills and freezes, {turn // 4} restarts")
 
 
@@ -232,7 +232,9 @@ def test_four_services_share_20_connections(
         return bool(counts[-1] >= 20)
 
     client = connect(server.url, ttl=3, lock_delay=1)  # so PostgreSQL notices a killed client
-    work = partial(shared_locks.serve_queries, client.Semaphore(name, 20), database)
+    work = partial(
+        shared_locks.serve_queries, fencedlock.Semaphore(name, 20, client=client), database
+    )
     with psycopg.connect(**database, autocommit=True) as watcher, processes(4, work) as send:
         for _ in range(4):
             eventually(is_full)

@@ -48,7 +48,9 @@ class Shop:
 
     def make_locks(self) -> tuple[Any, Any]:
         """Return the lock of the first client, and the lock of the second client."""
-        return self.client.Lock(self.name), self.other.Lock(self.name)
+        return fencedlock.Lock(self.name, client=self.client), fencedlock.Lock(
+            self.name, client=self.other
+        )
 
     def close(self) -> None:
         self._stack.close()

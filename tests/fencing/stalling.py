@@ -29,7 +29,7 @@ def count_with_stalls(url: str, level: str, table: str, is_fenced: bool, start: 
             with (
                 suppress(fencedlock.FencedLockError, psycopg.Error),
                 psycopg.connect(url, autocommit=True, prepare_threshold=None) as db,
-                client.FairLock(table) as token,
+                fencedlock.FairLock(table, client=client) as token,
             ):
                 count, commits = db.execute(f"SELECT count, commits FROM {table}").fetchall()[0]
                 db.execute(f"BEGIN ISOLATION LEVEL {level}; SELECT 1")

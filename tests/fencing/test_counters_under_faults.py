@@ -33,7 +33,7 @@ CUT_FRACTION = 0.005
 
 def count(kind: str, database: Database, url: str, name: str, log: Path) -> None:
     """Increment forever, and log each token with the new count or the exception class."""
-    lock, counter = fencedlock.connect(url, ttl=1).FairLock(name), None
+    lock, counter = fencedlock.FairLock(name, client=fencedlock.connect(url, ttl=1)), None
     with log.open("a", buffering=1) as lines:
 
         def change(count: int) -> int:
@@ -134,7 +134,7 @@ def test_no_update_is_lost(
         counts = [int(said) for _, said in sorted(found.items()) if said.isdigit()]
         refused = list(found.values()).count("StaleTokenError")
         assert counts == sorted(set(counts)), "an update was lost, or a stale one was written"
-        last = client.RLock(name)
+        last = fencedlock.RLock(name, client=client)
         last.acquire()
         token = last.token
         assert counts[-1] <= counter.update(token, lambda count: count) <= len(found) - refused

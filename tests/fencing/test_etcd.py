@@ -39,8 +39,11 @@ def test_transaction_writes_only_while_the_lock_is_held(
     etcd_server: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
     fence = EtcdFence(client)
-    with client.FairLock(name) as token, client.FairLock(name):
-        client.RLock(name).renew()
+    with (
+        fencedlock.FairLock(name, client=client) as token,
+        fencedlock.FairLock(name, client=client),
+    ):
+        fencedlock.RLock(name, client=client).renew()
         first = fence.transaction(token, put={f"{name}/a": "1", f"{name}/b".encode(): b"2"})
         assert fence.transaction(token, delete=[f"{name}/b"]) > first
         assert value_of(etcd_server, f"{name}/a") == b"1"
@@ -64,7 +67,7 @@ def test_a_holder_frozen_past_its_lease_writes_nothing(
     old = frozen.ask("token", name)
     frozen.freeze()
     fence = EtcdFence(client)
-    with client.FairLock(name) as token:
+    with fencedlock.FairLock(name, client=client) as token:
         with pytest.raises(
             fencedlock.StaleTokenError, match=f"token {int(token)} holds the lock now"
         ) as caught:
@@ -79,10 +82,10 @@ def test_tokens_are_checked_correctly_after_raise_floor(
     client: fencedlock.Client, name: str
 ) -> None:
     fence = EtcdFence(client)
-    with client.RLock(name) as before:
+    with fencedlock.RLock(name, client=client) as before:
         client.raise_floor(FencingToken(name, 10**15))
         fence.transaction(before, put={f"{name}/a": "1"})
-    with client.RLock(name) as after:
+    with fencedlock.RLock(name, client=client) as after:
         assert int(after) > 10**15
         fence.transaction(after, put={f"{name}/a": "2"})
         with pytest.raises(fencedlock.StaleTokenError):
@@ -97,7 +100,10 @@ def test_no_update_is_lost_when_threads_lose_their_locks(
 
     def count(index: int) -> None:
         for number in range(25):
-            with suppress(fencedlock.LockLostError), client.FairLock(name) as token:
+            with (
+                suppress(fencedlock.LockLostError),
+                fencedlock.FairLock(name, client=client) as token,
+            ):
                 value = int(value_of(etcd_server, key) or 0)
                 if number % 5 == 0:
                     client.force_release(name)  # another thread may take the lock now
@@ -161,7 +167,7 @@ def test_compare_fences_an_etcd3_transaction(
         if not done:
             raise fence.stale(token)
 
-    with connect(etcd).FairLock(name) as token:
+    with fencedlock.FairLock(name, client=connect(etcd)) as token:
         assert connect(etcd_server.url, namespace=namespace or "fencedlock").inspect(name).locked
         write(token, "1")
         fence.transaction(token, put={f"{name}/b": "1"})
@@ -174,7 +180,7 @@ def test_get_distinguishes_an_empty_value_from_a_missing_key(
     client: fencedlock.Client, name: str
 ) -> None:
     fence = EtcdFence(client)
-    with client.Lock(name) as token:
+    with fencedlock.Lock(name, client=client) as token:
         fence.transaction(token, put={name: ""})
     assert (fence.get(name), fence.get(f"{name}/missing")) == (b"", None)
 
@@ -185,7 +191,7 @@ def test_compare_works_with_a_token_from_a_memory_client(
 ) -> None:
     etcd, client = ready_client(etcd_server), connect("memory://")
     fence = EtcdFence(client if fence_in_memory else etcd)
-    with client.Lock(name) as token:
+    with fencedlock.Lock(name, client=client) as token:
         assert etcd.transaction(compare=[fence.compare(token)], success=[], failure=[])[0]
     assert not etcd.transaction(compare=[fence.compare(token)], success=[], failure=[])[0]
 
@@ -193,7 +199,7 @@ def test_compare_works_with_a_token_from_a_memory_client(
 def test_a_write_with_a_lost_response_is_not_reported_as_stale(
     etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     lock.acquire()
     with (
         closing(EtcdProxy(etcd_server.endpoint)) as first,
@@ -217,7 +223,7 @@ def test_a_write_with_a_lost_response_is_not_reported_as_stale(
 def test_only_tokens_of_held_semaphore_slots_are_accepted(
     client: fencedlock.Client, name: str
 ) -> None:
-    semaphore, fence = client.Semaphore(name, 3), EtcdFence(client)
+    semaphore, fence = fencedlock.Semaphore(name, 3, client=client), EtcdFence(client)
     with semaphore as old:
         with semaphore.permit(2) as permit:
             tokens = permit.tokens
@@ -230,8 +236,8 @@ def test_only_tokens_of_held_semaphore_slots_are_accepted(
 def test_a_read_token_is_accepted_until_the_last_reader_releases(
     etcd_server: EtcdServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
-    later, fence = connect(etcd_server.url).RWLock(name), EtcdFence(client)
-    with client.RWLock(name).read as token:
+    later, fence = fencedlock.RWLock(name, client=connect(etcd_server.url)), EtcdFence(client)
+    with fencedlock.RWLock(name, client=client).read as token:
         later.read.acquire()
     assert fence.transaction(token, put={name: ""})
     later.read.release()
@@ -243,9 +249,9 @@ def test_a_worker_thread_resolves_a_read_token_to_the_local_reader(
     client: fencedlock.Client, name: str
 ) -> None:
     fence = EtcdFence(client)
-    with client.RWLock(name).read as token, ThreadPoolExecutor(1) as thread:
+    with fencedlock.RWLock(name, client=client).read as token, ThreadPoolExecutor(1) as thread:
         own = fence._holder_of(token)
-        with hold_elsewhere(client.RWLock(name).read):
+        with hold_elsewhere(fencedlock.RWLock(name, client=client).read):
             assert thread.submit(fence._holder_of, token).result() == own
 
 

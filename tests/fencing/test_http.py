@@ -356,7 +356,7 @@ class TestClients:
     def test_the_client_hooks_work_with_httpx_and_requests(
         self, serve: Callable[..., Any], client: fencedlock.Client, name: str
     ) -> None:
-        service, lock = Service(), client.RLock(name)
+        service, lock = Service(), fencedlock.RLock(name, client=client)
         send = TokenHeader(lock)
         hooks: dict[str, list[Any]] = {"response": [raise_if_stale]}
         with serve(service, fence := MonotonicFence()) as url, requests.Session() as session:
@@ -396,8 +396,8 @@ class TestClients:
                 assert request.headers[HEADER] == str(token)
 
         asyncio.run(main())
-        with getattr(client, cls)(name):
-            lock = client.Lock(f"{name}/2")
+        with getattr(fencedlock, cls)(name, client=client):
+            lock = fencedlock.Lock(f"{name}/2", client=client)
             with lock:
                 request = TokenHeader(lock)(httpx.Request("GET", "http://localhost"))
                 assert request.headers[HEADER] == str(lock.token)
@@ -441,7 +441,7 @@ def order_while_frozen(parent: Connection, lock_url: str, name: str, service_url
     with (
         fencedlock.connect(lock_url, ttl=0.4) as client,
         contextlib.suppress(fencedlock.LockLostError),
-        client.FairLock(name) as token,
+        fencedlock.FairLock(name, client=client) as token,
     ):
         parent.send(int(token))
         parent.recv()
@@ -464,7 +464,9 @@ def test_a_client_that_was_frozen_past_its_lease_gets_409(
         stale = ours.recv()
         assert frozen.pid is not None
         os.kill(frozen.pid, signal.SIGSTOP)
-        with client.FairLock(name) as token:  # as soon as the frozen client's lease has ended
+        with fencedlock.FairLock(
+            name, client=client
+        ) as token:  # as soon as the frozen client's lease has ended
             assert post(url, token).status_code == 200
             os.kill(frozen.pid, signal.SIGCONT)
             ours.send("go on")

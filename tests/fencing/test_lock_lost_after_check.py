@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 import redis
 
+import fencedlock
 from fencedlock import Client, LockLostError
 from fencedlock.fencing.etcd import EtcdFence
 from fencedlock.fencing.redis import RedisFence
@@ -29,7 +30,10 @@ def test_a_loss_after_a_checked_write_is_raised(
 ) -> None:
     with ExitStack() as stack:
         write = open_fence(kind, request.getfixturevalue, lambda: client, stack)
-        with pytest.raises(LockLostError, match=ADVICE), client.RLock(name) as token:
+        with (
+            pytest.raises(LockLostError, match=ADVICE),
+            fencedlock.RLock(name, client=client) as token,
+        ):
             write(token)
             client.force_release(name)
 
@@ -39,7 +43,7 @@ def test_a_loss_inside_a_checked_transaction_is_raised(
     store_name: str, open_store: Callable[..., Store], client: Client, name: str
 ) -> None:
     store = open_store(store_name)
-    with pytest.raises(LockLostError, match=ADVICE), client.RLock(name) as token:
+    with pytest.raises(LockLostError, match=ADVICE), fencedlock.RLock(name, client=client) as token:
         store.begin()
         store.check(token)
         client.force_release(name)
@@ -51,7 +55,11 @@ def test_a_loss_inside_a_checked_transaction_is_raised(
 def test_a_loss_inside_a_checked_redis_pipeline_is_raised(
     raw: redis.Redis, client: Client, name: str
 ) -> None:
-    with pytest.raises(LockLostError), client.RLock(name) as token, raw.pipeline() as pipeline:
+    with (
+        pytest.raises(LockLostError),
+        fencedlock.RLock(name, client=client) as token,
+        raw.pipeline() as pipeline,
+    ):
         RedisFence().check(pipeline, token)
         client.force_release(name)
 
@@ -60,6 +68,6 @@ def test_a_loss_after_a_write_to_the_etcd_that_stores_the_lock_is_raised(
     server_of: ServerOf, connect: Connect, name: str
 ) -> None:
     client = connect(server_of("etcd").url)
-    with pytest.raises(LockLostError), client.RLock(name) as token:
+    with pytest.raises(LockLostError), fencedlock.RLock(name, client=client) as token:
         EtcdFence(client).transaction(token, put={name: "paid"})
         client.force_release(name)

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import pytest
 from freezegun import freeze_time
 
+import fencedlock
 from fencedlock import Client, FencingToken, StaleTokenError
 from fencedlock.fencing.etcd import EtcdFence
 from fencedlock.fencing.memory import MonotonicFence
@@ -26,9 +27,9 @@ def test_a_fence_accepts_new_tokens_and_refuses_stale_ones(
         write = open_fence(kind, request.getfixturevalue, lambda: client, stack)
         for number in range(2):
             client = connect(f"memory://{request.node.nodeid.encode().hex()}-{number}")
-            with client.Lock(name) as old:
+            with fencedlock.Lock(name, client=client) as old:
                 write(old)
-            with client.Lock(name) as new:
+            with fencedlock.Lock(name, client=client) as new:
                 write(new)
                 with pytest.raises(StaleTokenError):
                     write(old)
@@ -39,14 +40,17 @@ def test_tokens_still_increase_when_freezegun_moves_the_clock_back(
 ) -> None:
     fence = MonotonicFence()
     for year in (2100, 2001):
-        with freeze_time(f"{year}-01-01"), connect(f"memory://{year}").Lock(name) as token:
+        with (
+            freeze_time(f"{year}-01-01"),
+            fencedlock.Lock(name, client=connect(f"memory://{year}")) as token,
+        ):
             fence.check(token)
 
 
 def test_an_in_memory_etcd_fence_stores_only_accepted_writes(connect: Connect, name: str) -> None:
     client = connect("memory://")
     fence, key = EtcdFence(client), f"{name}/a"
-    with client.Lock(name) as token:
+    with fencedlock.Lock(name, client=client) as token:
         first = fence.transaction(token, put={key: "1", name: "2"})
         assert fence.transaction(token, delete=[name]) > first
     with pytest.raises(StaleTokenError, match="nobody holds the lock now"):
@@ -68,17 +72,17 @@ def test_etcd_fence_accepts_the_same_tokens_on_etcd_and_in_memory(
         except StaleTokenError:
             return False
 
-    with client.Semaphore(f"{name}/permits", 3).permit(2) as permit:
+    with fencedlock.Semaphore(f"{name}/permits", 3, client=client).permit(2) as permit:
         tokens = permit.tokens
         assert all(map(accepts, tokens))
         assert not accepts(FencingToken(f"{name}/permits#slot2", tokens[0].value))
     assert not any(map(accepts, tokens))
 
-    with client.RWLock(f"{name}/shared").read as token:
+    with fencedlock.RWLock(f"{name}/shared", client=client).read as token:
         assert accepts(token)
     assert not accepts(token)
 
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     lock.acquire()
     token = lock.token
     secret = lock.detach(ttl=600)

@@ -87,7 +87,7 @@ def write_and_freeze(
 
     store = STORES[store_name](database)
     with fencedlock.connect(url, ttl=LEASE_SECONDS) as client:
-        parent.send(write(client.FairLock(name), store, at))
+        parent.send(write(fencedlock.FairLock(name, client=client), store, at))
     store.close()
 
 
@@ -110,7 +110,7 @@ def test_no_update_is_lost_and_no_stale_update_is_accepted(
 
     def body() -> None:
         store = STORES[store_name](first.database)
-        outcomes.append(write(client.FairLock(name), store, note, thawed.is_set))
+        outcomes.append(write(fencedlock.FairLock(name, client=client), store, note, thawed.is_set))
         store.close()
 
     ours, theirs = _spawn.Pipe()

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+import fencedlock
 from fencedlock import StaleTokenError
 from tests.fencing.shop import (
     READ_COMMITTED,
@@ -273,7 +274,7 @@ def test_beginning_before_acquire_fails_only_above_read_committed(shop: Shop) ->
     shop.lock.release()
     first, second = shop.begin(), shop.begin()
     token = shop.acquire()
-    with shop.client.Lock(f"{shop.name}/new") as new_token:
+    with fencedlock.Lock(f"{shop.name}/new", client=shop.client) as new_token:
         if shop.level == READ_COMMITTED:
             shop.fence.check(first, token)
             shop.fence.check(second, new_token)
@@ -310,7 +311,7 @@ def test_a_checked_transaction_reacquires_ahead_of_local_waiters(
     shop: Shop, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shop.client._state.backend, "waiters_per_queue", 1)
-    lock = getattr(shop.client, kind)(f"{shop.name}/again")
+    lock = getattr(fencedlock, kind)(f"{shop.name}/again", client=shop.client)
     db = shop.begin()
     with lock as token:
         shop.fence.check(db, token)

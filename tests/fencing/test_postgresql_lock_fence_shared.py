@@ -78,8 +78,8 @@ class SharedShop(Shop):
 
     def lock_of(self, client: fencedlock.Client, role: str) -> Any:
         if role == "permit":
-            return client.Semaphore(self.name).permit()
-        return getattr(client.RWLock(self.name), role)
+            return fencedlock.Semaphore(self.name, client=client).permit()
+        return getattr(fencedlock.RWLock(self.name, client=client), role)
 
     def change_row(self, assignment: str) -> None:
         """Change the rows of all holds, and make the next request read them."""
@@ -221,7 +221,7 @@ def rewrite_around_checks(shop: SharedShop) -> None:
 @each_server
 @permits
 def test_a_checked_transaction_blocks_exactly_the_slots_of_its_permit(shop: SharedShop) -> None:
-    semaphore = shop.other.Semaphore(shop.name, 4)
+    semaphore = fencedlock.Semaphore(shop.name, 4, client=shop.other)
     with semaphore.permit(2) as pair:
         assert pair.slots == (1, 2)
         db = shop.check(pair.tokens[1])
@@ -238,7 +238,7 @@ def test_a_checked_transaction_blocks_exactly_the_slots_of_its_permit(shop: Shar
 @directly
 @permits
 def test_a_token_passes_only_for_its_own_slots(shop: SharedShop) -> None:
-    with shop.other.Semaphore(shop.name, 2).permit() as second:
+    with fencedlock.Semaphore(shop.name, 2, client=shop.other).permit() as second:
         with pytest.raises(StaleTokenError, match=f"token {int(second.token)} holds the lock"):
             shop.check(FencingToken(second.token.lock, int(shop.token)))
         with pytest.raises(StaleTokenError):
@@ -285,7 +285,7 @@ def test_a_read_token_passes_if_another_reader_left_after_the_snapshot(shop: Sha
 @writers
 def test_after_a_downgrade_other_readers_wait_for_the_commit(shop: SharedShop) -> None:
     shop.lock.release()
-    rw, db = shop.client.RWLock(shop.name), shop.connect()
+    rw, db = fencedlock.RWLock(shop.name, client=shop.client), shop.connect()
     with rw.write as token:
         db.execute("BEGIN")
         shop.fence.check(db, token)
@@ -391,11 +391,11 @@ def test_a_reacquired_token_passes_elsewhere_only_after_the_commit(shop: SharedS
 def test_a_downgraded_token_fails_outside_the_reacquiring_transaction(
     shop: SharedShop,
 ) -> None:
-    rw = shop.client.RWLock(shop.name)
+    rw = fencedlock.RWLock(shop.name, client=shop.client)
     shop.checked()
     shop.lock.release()
     with rw.write:
-        with shop.client.Lock(f"{shop.name}/other") as other_token:
+        with fencedlock.Lock(f"{shop.name}/other", client=shop.client) as other_token:
             shop.fence.check(shop.begin(), other_token)  # now the latest transaction of the thread
         token = rw.downgrade()
         db = shop.connect()
@@ -531,7 +531,11 @@ def test_an_idle_transaction_that_blocks_nobody_is_not_terminated(shop: SharedSh
     shop.lock.release()
     shop.age_ended_holds()
     is_reader = shop.roles[0] == "read"
-    with shop.other.RWLock(shop.name).read if is_reader else shop.other.Semaphore(shop.name, 2):
+    with (
+        fencedlock.RWLock(shop.name, client=shop.other).read
+        if is_reader
+        else fencedlock.Semaphore(shop.name, 2, client=shop.other)
+    ):
         pass
     db.execute("COMMIT")
 
@@ -558,7 +562,7 @@ def test_an_idle_transaction_is_not_terminated_after_reacquiring(shop: SharedSho
 def test_break_and_force_release_terminate_only_the_tokens_transactions(
     shop: SharedShop, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    semaphore, first = shop.other.Semaphore(shop.name, 3), shop.check(shop.token)
+    semaphore, first = fencedlock.Semaphore(shop.name, 3, client=shop.other), shop.check(shop.token)
     with semaphore as second_token, semaphore as third_token:
         second, third = shop.check(second_token), shop.check(third_token)
     pids = [db.info.backend_pid for db in (first, second, third)]
@@ -633,7 +637,10 @@ def test_a_memory_check_waits_only_for_conflicting_holds(
 ) -> None:
     client = connect("memory://")
     fence = PostgreSQLLockFence(client)
-    semaphore, rw = client.Semaphore(name, 2), client.RWLock(f"{name}/rw")
+    semaphore, rw = (
+        fencedlock.Semaphore(name, 2, client=client),
+        fencedlock.RWLock(f"{name}/rw", client=client),
+    )
 
     def waits(lock: Any) -> bool:
         with lock as token, closing(backend.connect(autocommit=False)) as other:

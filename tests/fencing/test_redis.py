@@ -10,6 +10,7 @@ import pytest
 import redis
 import valkey
 
+import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing._redis_watch import watch
 from fencedlock.fencing.redis import RedisFence
@@ -356,6 +357,6 @@ def test_in_a_cluster_the_resource_is_the_hash_tag(own_server: NewRedis) -> None
 def test_a_fence_does_not_write_into_the_key_of_a_lock(
     data: redis.Redis, backend: RedisServer, connect: Callable[..., Any], name: str
 ) -> None:
-    orders = connect(backend.url).RLock(name)
+    orders = fencedlock.RLock(name, client=connect(backend.url))
     with orders, pytest.raises(ConfigurationError, match="give the fence a prefix that"):
         RedisFence("fencedlock").set(data, FencingToken("b", 1), f"{{{name}}}:x", 1, resource=name)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import redis
 
+import fencedlock
 from fencedlock import BackendMisconfiguredError, ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.compat.redis_py import Lock
 from fencedlock.fencing.redis import RedisFence
@@ -138,8 +139,8 @@ def test_a_drop_in_lock_uses_the_prefix(kombu_client: Any, raw: redis.Redis, nam
 def test_a_native_lock_ignores_the_prefix(
     kombu_client: Any, server: RedisServer, connect: Connect, name: str
 ) -> None:
-    lock = connect(kombu_client).Lock(name)
-    plain = connect(server.url).Lock(name)
+    lock = fencedlock.Lock(name, client=connect(kombu_client))
+    plain = fencedlock.Lock(name, client=connect(server.url))
     with lock:
         lock.renew()
         assert not plain.acquire(blocking=False)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from redis.crc import key_slot
 
+import fencedlock
 from fencedlock import Client, ConfigurationError, FencingToken, StaleTokenError
 from fencedlock._token import slot_name
 from fencedlock.fencing.http import WSGIFencing
@@ -121,5 +122,5 @@ def test_statistics_count_a_stale_slot_token_under_the_semaphore(client: Client)
 
 def test_raise_floor_with_a_slot_token_applies_to_the_semaphore(client: Client, name: str) -> None:
     client.raise_floor(FencingToken(slot_name(name, 1), 2**51))
-    with client.Semaphore(name, 2).permit() as permit:
+    with fencedlock.Semaphore(name, 2, client=client).permit() as permit:
         assert int(permit.token) > 2**51

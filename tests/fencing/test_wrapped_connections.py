@@ -14,6 +14,7 @@ from opentelemetry.instrumentation.sqlite3 import SQLite3Instrumentor
 from sqlalchemy import create_engine
 from wrapt import ObjectProxy
 
+import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from fencedlock.fencing.sqlalchemy import SQLAlchemyFence
@@ -125,7 +126,7 @@ def test_the_lock_fence_accepts_a_proxy(
     store = open_store(store_name)
     proxy = ObjectProxy(store.connection if store_name == "psycopg" else store.session)
     client = connect("memory://")
-    with client.Lock(name) as token:
+    with fencedlock.Lock(name, client=client) as token:
         PostgreSQLLockFence(client).check(proxy, token)
     with pytest.raises(StaleTokenError):
         PostgreSQLLockFence(client).check(proxy, token)

@@ -10,7 +10,10 @@ import fencedlock
 
 
 def test_a_celery_task_is_retried_if_its_lock_is_busy(client: fencedlock.Client, name: str) -> None:
-    app, holder = pytest.importorskip("celery").Celery(set_as_current=False), client.Lock(name)
+    app, holder = (
+        pytest.importorskip("celery").Celery(set_as_current=False),
+        fencedlock.Lock(name, client=client),
+    )
 
     @app.task(bind=True, on_retry=lambda *_: holder.release())
     @fencedlock.exclusive(name, busy="retry", client=client)

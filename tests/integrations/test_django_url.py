@@ -235,7 +235,11 @@ class Simple(SimpleTestCase):
         return self.assertRaisesRegex(fencedlock.ConfigurationError, "has no test database")
 
     def test_thread(self):
-        for lock in (CLIENT.RLock("a"), CLIENT.FairLock("b"), CLIENT.Semaphore("c", 2)):
+        for lock in (
+            fencedlock.RLock("a", client=CLIENT),
+            fencedlock.FairLock("b", client=CLIENT),
+            fencedlock.Semaphore("c", 2, client=CLIENT),
+        ):
             with self.refused():
                 lock.acquire()
 
@@ -288,7 +292,7 @@ class Workers(TestCase):
             for outcome in (
                 in_worker(attempt, method=last),
                 in_worker(in_worker, attempt),
-                in_worker(attempt, fencedlock.connect("django://").RLock("orders")),
+                in_worker(attempt, fencedlock.RLock("orders", client=fencedlock.connect("django://"))),
                 in_worker(attempt, initializer=fencedlock.configure, initargs=["django://"]),
             ):
                 self.assertIn(f"instead of 'NAME={name} ", outcome)

@@ -41,13 +41,17 @@ def total(client: Client, name: str, **labels: str) -> float:
 
 
 def test_threads_tasks_and_permits_are_counted_by_group(client: Client, name: str) -> None:
-    visit(client.RLock(name))
+    visit(fencedlock.RLock(name, client=client))
     client.statistics(["gpu/*"])
 
     async def in_vain() -> bool:
         return await fencedlock.asyncio.RLock(name, client=client).acquire(False)
 
-    with client.RLock(name), client.RLock(name), client.Semaphore(f"gpu/{name}"):
+    with (
+        fencedlock.RLock(name, client=client),
+        fencedlock.RLock(name, client=client),
+        fencedlock.Semaphore(f"gpu/{name}", client=client),
+    ):
         assert not asyncio.run(in_vain())
         assert total(client, "held") == 2
     assert [
@@ -61,8 +65,8 @@ def test_threads_tasks_and_permits_are_counted_by_group(client: Client, name: st
 def test_locks_on_postgresql_are_counted(server_of: ServerOf, connect: Connect, name: str) -> None:
     client = connect(server_of("postgresql").url)
     client.statistics()
-    with client.Lock(name):
-        assert not client.Lock(name).acquire(False)
+    with fencedlock.Lock(name, client=client):
+        assert not fencedlock.Lock(name, client=client).acquire(False)
         assert total(client, "held") == 1
     assert total(client, "acquire_duration_seconds", outcome="acquired") == 1
     assert total(client, "acquire_duration_seconds", outcome="busy") == 1
@@ -75,13 +79,13 @@ def test_an_observer_that_blocks_and_raises_does_not_affect_locks(
     monkeypatch.setattr(statistics, "MAX_EVENTS", 2)
 
     def observer(_event: object) -> None:
-        visit(client.FairLock(name))
+        visit(fencedlock.FairLock(name, client=client))
         raise SystemExit
 
     client.statistics().observe(observer)
-    with client.Lock(name):
+    with fencedlock.Lock(name, client=client):
         for _ in range(6):
-            assert not client.Lock(name).acquire(timeout=0.002)
+            assert not fencedlock.Lock(name, client=client).acquire(timeout=0.002)
     eventually(lambda: total(client, "observer_errors") == 6)
     assert total(client, "lost") == 0
 
@@ -99,8 +103,11 @@ def test_opentelemetry_gets_counters_and_a_span_for_a_wait(client: Client, name:
     spans, tracers = InMemorySpanExporter(), TracerProvider()
     tracers.add_span_processor(SimpleSpanProcessor(spans))
     instrument(client, meter_provider=MeterProvider([reader]), tracer_provider=tracers)
-    with tracers.get_tracer("test").start_as_current_span("request") as request, client.Lock(name):
-        client.Lock(name).acquire(timeout=0.02)
+    with (
+        tracers.get_tracer("test").start_as_current_span("request") as request,
+        fencedlock.Lock(name, client=client),
+    ):
+        fencedlock.Lock(name, client=client).acquire(timeout=0.02)
         (span,) = eventually(spans.get_finished_spans)
     assert (span.parent, span.attributes["fencedlock.outcome"]) == (
         request.get_span_context(),
@@ -175,7 +182,7 @@ def test_alerts_fire_only_on_faults_and_dashboard_panels_have_data(
     query = prometheus(healthy=client, troubled=troubled)
 
     def firing(job: str) -> set[str]:
-        visit(client.RLock(name))
+        visit(fencedlock.RLock(name, client=client))
         return {each["metric"]["alertname"] for each in query(f'ALERTS{{job="{job}"}}')}
 
     eventually(
@@ -185,7 +192,7 @@ def test_alerts_fire_only_on_faults_and_dashboard_panels_have_data(
         )
     )
     assert not query("ALERTS")
-    lock = troubled.RLock("x")
+    lock = fencedlock.RLock("x", client=troubled)
     with suppress(fencedlock.LockLostError), lock as stale:
         troubled.force_release("x")
     with (
@@ -221,9 +228,9 @@ for client in clients * 2:
 
 def work():
     for client in clients:
-        with contextlib.suppress(fencedlock.LockLostError), client.Lock("a"):
+        with contextlib.suppress(fencedlock.LockLostError), fencedlock.Lock("a", client=client):
             lose("a")
-        with client.Lock("a"):
+        with fencedlock.Lock("a", client=client):
             pass
 
 work()
@@ -240,7 +247,7 @@ child = multiprocessing.get_context("fork").Process(target=work)
 child.start()
 child.join()
 os.fork()  # a worker that runs concurrently with its parent
-with clients[0].Lock("b"):
+with fencedlock.Lock("b", client=clients[0]):
     sys.stdin.read()
 """
 

@@ -29,8 +29,8 @@ each_proxy = pytest.mark.parametrize("proxy_kind", PROXIES)
 def test_connect_accepts_a_url_or_a_client_behind_a_proxy(
     proxy_kind: str, kind: Callable[[str], Any], server: RedisServer, connect: Connect, name: str
 ) -> None:
-    with connect(PROXIES[proxy_kind](kind(server.url))).Lock(name):
-        assert connect(server.url).Lock(name).locked()
+    with fencedlock.Lock(name, client=connect(PROXIES[proxy_kind](kind(server.url)))):
+        assert fencedlock.Lock(name, client=connect(server.url)).locked()
 
 
 @pytest.mark.slow
@@ -40,8 +40,8 @@ def test_a_cluster_client_behind_a_proxy_is_recognized(
     cluster = own_server("cluster")
     with cluster.client() as raw:
         for wrap in PROXIES.values():
-            with connect(wrap(raw)).Lock(name):
-                assert connect(cluster.url).Lock(name).locked()
+            with fencedlock.Lock(name, client=connect(wrap(raw))):
+                assert fencedlock.Lock(name, client=connect(cluster.url)).locked()
             with Lock(wrap(raw), name, timeout=600):
                 assert list(raw.scan_iter(f"{Lock.token_key}:{{*"))
 

@@ -110,7 +110,7 @@ class Holder:
         self._locks: list[fencedlock.Lock] = []
 
     def assert_that_a_renewal_reports_a_loss(self) -> None:
-        lock = self.client.Lock(f"{self._name}/{len(self._locks)}")
+        lock = fencedlock.Lock(f"{self._name}/{len(self._locks)}", client=self.client)
         self._locks.append(lock)
         lock.acquire()
         break_lock(self._operator, lock.name)
@@ -155,7 +155,7 @@ def test_a_warning_about_a_collected_lock_does_not_stop_the_heartbeat(
     behavior: str, server: RedisServer, connect: Connect, obstruct: Obstruct, name: str
 ) -> None:
     holder = Holder(server.url, connect, name)
-    held = [holder.client.Lock(name)]
+    held = [fencedlock.Lock(name, client=holder.client)]
     held[0].acquire()
     obstacle = obstruct("warnings", behavior)
 
@@ -197,7 +197,7 @@ def test_a_filter_that_raises_does_not_hide_a_loss_from_the_caller(
     client: fencedlock.Client, obstruct: Obstruct, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     obstruct("filter of a handler", "raises")
-    with pytest.raises(fencedlock.LockLostError), client.RLock(name):
+    with pytest.raises(fencedlock.LockLostError), fencedlock.RLock(name, client=client):
         client.force_release(name)
     log.flush()
     assert re.search(
@@ -216,7 +216,7 @@ def test_a_loss_is_logged_before_on_lost_can_end_the_process(
     obstacle = obstruct("handler", "blocks")
     was_called = threading.Event()
     client = connect(server.url, ttl=600, on_lost=lambda *_: was_called.set())
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     lock.acquire()
     in_service_thread(lambda: logger.warning("a message that is ahead in the queue"))
     break_lock(client, name)
@@ -237,7 +237,7 @@ def test_a_grant_that_has_waited_for_a_blocked_caller_is_renewed_before_it_expir
         return make_hold(settings, claim, (token, deadline - 500, abandoned, is_brief))
 
     monkeypatch.setattr(acquiring, "make_hold", make_hold_late)
-    with (lock := client.RLock(name, ttl=600)):
+    with (lock := fencedlock.RLock(name, ttl=600, client=client)):
         eventually(lambda: lock.remaining() > 500)
 
 
@@ -254,7 +254,7 @@ def test_a_blocked_credential_provider_does_not_delay_the_report_of_a_loss(
     wire = proxy(server)
     is_available.set()
     with redis.Redis(port=wire.port, credential_provider=Provider()) as original:
-        lock = connect(original, ttl=2).Lock(name)
+        lock = fencedlock.Lock(name, client=connect(original, ttl=2))
         lock.acquire()
         is_available.clear()
         wire.cut()
@@ -349,7 +349,7 @@ class Slow(logging.Handler):
 
 logging.basicConfig(level=logging.INFO, handlers=[Slow()])
 client = fencedlock.connect("memory://")
-locks = [client.Lock(f"lock-{number}") for number in range(int(sys.argv[2]))]
+locks = [fencedlock.Lock(f"lock-{number}", client=client) for number in range(int(sys.argv[2]))]
 for lock in locks:
     lock.acquire()
 client._state.scheduler.start()
@@ -434,7 +434,7 @@ def test_an_acquisition_fails_if_the_heartbeat_keeps_ending(
     client = connect(server.url)
     client._state.scheduler.start()
     eventually(lambda: len(endings) > scheduler.MAX_RESTARTS)
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     with pytest.raises(RuntimeError, match="has failed repeatedly"):
         lock.acquire()
     assert not lock.owned()

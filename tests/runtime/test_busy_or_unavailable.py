@@ -62,7 +62,7 @@ def test_acquire_raises_unavailable_for_a_quorum_in_quarantine(
 ) -> None:
     url = own_server("quorum").url.partition("?")[0]
     with pytest.raises(BackendUnavailableError):
-        connect(url, ttl=600).RLock("x").acquire(timeout=1e-9)
+        fencedlock.RLock("x", client=connect(url, ttl=600)).acquire(timeout=1e-9)
 
 
 @pytest.mark.parametrize("timeout", [0, 0.2])
@@ -81,4 +81,4 @@ def test_acquire_raises_if_a_quorum_times_out_agreeing_on_the_token(
             raw.hset("fencedlock:{x}", "token", 2**52 + 1000 * number)
     monkeypatch.setattr(RedisLock, "lift", lift)
     with pytest.raises(BackendUnavailableError):
-        connect(quorum.url).RLock("x").acquire(timeout=timeout)
+        fencedlock.RLock("x", client=connect(quorum.url)).acquire(timeout=timeout)

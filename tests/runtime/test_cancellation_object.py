@@ -22,7 +22,7 @@ def test_cancel_ends_a_blocking_acquire_immediately(
     other = contender("process", client)
     other.ask("acquire", name)
     cancellation = fencedlock.Cancellation()
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     cancelled_at: list[float] = []
 
     def cancel() -> None:

@@ -78,7 +78,7 @@ class Closer(threading.Thread):
 
 
 def in_threads(client: Client, name: str, users: int, timeout: float, closer: Closer) -> None:
-    lock, turns = client.RLock(name), itertools.count(1)
+    lock, turns = fencedlock.RLock(name, client=client), itertools.count(1)
 
     def use(_: int) -> None:
         sys.settrace(closer.trace)
@@ -119,7 +119,10 @@ def test_close_at_any_line_leaves_no_holder_or_waiter(
     for story, users, timeout in (("gives up", 1, 0.03), ("takes turns", 3, 60)):
         tried: set[str] = set()
         while True:
-            client, theirs = connect(backend.url, ttl=20), other.Lock(f"{name}/{next(numbers)}")
+            client, theirs = (
+                connect(backend.url, ttl=20),
+                fencedlock.Lock(f"{name}/{next(numbers)}", client=other),
+            )
             closer = Closer(client, tried)
             if users == 1:
                 theirs.acquire()
@@ -167,7 +170,7 @@ def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
 
     monkeypatch.setattr(lifecycle, "time", SimpleNamespace(sleep=lambda _: closer_waits.set()))
     monkeypatch.setattr(thread_driver, "send_release", send_after_closing_began)
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         pass
     closer.join()
     assert not connect(backend.url).inspect(name).locked
@@ -177,7 +180,10 @@ def test_close_releases_held_locks_and_cancels_waiters(
     server: LockServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     leaving = connect(server.url)
-    held, awaited = leaving.RLock(name), leaving.FairLock(f"{name}/awaited")
+    held, awaited = (
+        fencedlock.RLock(name, client=leaving),
+        fencedlock.FairLock(f"{name}/awaited", client=leaving),
+    )
     held.acquire()
     outcome: list[BaseException] = []
 
@@ -187,7 +193,7 @@ def test_close_releases_held_locks_and_cancels_waiters(
         except fencedlock.AcquireCancelledError as error:
             outcome.append(error)
 
-    with client.RLock(awaited.name):
+    with fencedlock.RLock(awaited.name, client=client):
         thread = threading.Thread(target=wait)
         thread.start()
         eventually(lambda: client.inspect(awaited.name).waiters)
@@ -199,7 +205,12 @@ def test_close_releases_held_locks_and_cancels_waiters(
     leaving.close()
     with pytest.raises(fencedlock.NotOwnedError):
         held.release()
-    for use in (held.acquire, held.info, lambda: leaving.RLock("x"), lambda: list(leaving.locks())):
+    for use in (
+        held.acquire,
+        held.info,
+        lambda: fencedlock.RLock("x", client=leaving),
+        lambda: list(leaving.locks()),
+    ):
         with pytest.raises(fencedlock.ConfigurationError, match="closed"):
             use()
     assert not [
@@ -225,7 +236,7 @@ def test_close_cancels_an_acquire_that_was_just_granted(
     """The grant has just been received, or has just been registered as a hold."""
     leaving = connect(server.url)
     leaving._state.listen(5)
-    lock = leaving.RLock(name)
+    lock = fencedlock.RLock(name, client=leaving)
     bound = type(leaving._state.entry(name).bound)
     where = bound if when == "acquire" else Scheduler
     original, withdraw, believed = getattr(where, when), bound.withdraw, list[Any]()
@@ -246,7 +257,7 @@ def test_close_cancels_an_acquire_that_was_just_granted(
             lock.acquire()
     assert not believed, "who closes has ended the claim while the hold was believed in"
     assert not lock._is_owned()
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         pass
 
 
@@ -256,7 +267,7 @@ def test_close_before_renewals_are_scheduled_leaves_the_lock_free(
     client = connect(server.url)
     monkeypatch.setattr(client._state.scheduler, "begin", lambda *_: client.close())
     with pytest.raises(fencedlock.AcquireCancelledError):
-        client.RLock(name).acquire()
+        fencedlock.RLock(name, client=client).acquire()
     assert not connect(server.url).inspect(name).locked
 
 
@@ -270,7 +281,7 @@ def test_close_during_the_first_request_leaves_the_lock_free(
 
     def one(number: int) -> None:
         client = connect(server.url, ttl=20)
-        lock = client.RLock(f"{name}/{number}")
+        lock = fencedlock.RLock(f"{name}/{number}", client=client)
         thread = threading.Thread(target=suppressed, args=(lock.acquire,))
         thread.start()
         time.sleep(random_.uniform(0, 0.004))

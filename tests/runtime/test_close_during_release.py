@@ -23,7 +23,7 @@ def test_close_concurrent_with_release_reports_no_false_loss(
     with caplog.at_level(logging.WARNING, "fencedlock"):
         for number in range(20):
             client = connect(server.url, ttl=10, on_lost=lambda lock, reason: told.append(reason))
-            lock = client.RLock(f"{name}/{number}")
+            lock = fencedlock.RLock(f"{name}/{number}", client=client)
             lock.acquire()
             closer = threading.Thread(target=client.close)
             if closes != "after":
@@ -49,7 +49,7 @@ def test_close_waits_for_a_release_in_progress(
     server: RedisServer, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     client = connect(server.url, ttl=10)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     lock.acquire()
     table, closed = client._state, threading.Event()
     backend, release = table.backend, RedisLock.release

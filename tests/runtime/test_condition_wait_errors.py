@@ -20,7 +20,7 @@ class TestCondition:
     def test_wait_on_a_lost_lock_raises_and_leaves_no_waiter(
         self, client: fencedlock.Client, name: str
     ) -> None:
-        condition = threading.Condition(client.RLock(name))  # type: ignore[arg-type]
+        condition = threading.Condition(fencedlock.RLock(name, client=client))  # type: ignore[arg-type]
         with pytest.raises(fencedlock.LockLostError), condition:
             client.force_release(name)
             condition.wait(5)
@@ -29,7 +29,7 @@ class TestCondition:
     def test_wait_for_on_a_lost_lock_raises_and_leaves_no_waiter(
         self, client: fencedlock.Client, name: str
     ) -> None:
-        condition = threading.Condition(client.RLock(name))  # type: ignore[arg-type]
+        condition = threading.Condition(fencedlock.RLock(name, client=client))  # type: ignore[arg-type]
         with pytest.raises(fencedlock.LockLostError), condition:
             client.force_release(name)
             condition.wait_for(lambda: False, 5)
@@ -40,7 +40,7 @@ class TestCondition:
     ) -> None:
         server = own_server()
         client = connect(server.url, outage_timeout=0.3, socket_timeout=0.3)
-        condition = threading.Condition(client.RLock("x"))  # type: ignore[arg-type]
+        condition = threading.Condition(fencedlock.RLock("x", client=client))  # type: ignore[arg-type]
 
         def wait() -> None:
             with condition:

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 LATE_SECONDS = 15
 
 CALLS: dict[str, Callable[[fencedlock.Client, fencedlock.RLock], object]] = {
-    "try": lambda client, _held: client.RLock("y").acquire(blocking=False),
+    "try": lambda client, _held: fencedlock.RLock("y", client=client).acquire(blocking=False),
     "inspect": lambda client, _held: client.inspect("x"),
     "renew": lambda _client, held: held.renew(),
 }
@@ -69,9 +69,9 @@ def test_signals_do_not_extend_a_timeout(
 ) -> None:
     servers = own_server(topology)
     client = connect(servers.url, ttl=600, socket_timeout=1)
-    held = client.RLock("x")
+    held = fencedlock.RLock("x", client=client)
     with held:
-        with client.RLock("y"):
+        with fencedlock.RLock("y", client=client):
             pass
         with frozen(servers), constant_signals(), suppress(BackendUnavailableError):
             CALLS[call](client, held)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from tests.support.fixture_types import Connect, NewProxy
 from tests.support.servers import RedisServer
 
@@ -23,7 +24,7 @@ def test_on_at_risk_is_called_soon_after_the_servers_die(
     server = own_server(topology)
     at_risk = threading.Event()
     client = connect(server.url, ttl=TTL_SECONDS, on_at_risk=lambda *_: at_risk.set())
-    with client.RLock("x"):
+    with fencedlock.RLock("x", client=client):
         server.kill()
         assert at_risk.wait(SOON_SECONDS)
 
@@ -32,7 +33,7 @@ def test_a_disconnection_triggers_a_renewal_and_keeps_the_lock(
     server: RedisServer, proxy: NewProxy, connect: Connect, name: str
 ) -> None:
     wire = proxy(server)
-    lock = connect(wire.url, ttl=TTL_SECONDS).RLock(name)
+    lock = fencedlock.RLock(name, client=connect(wire.url, ttl=TTL_SECONDS))
     with lock:
         wire.cut()
         wire.wait_for(lambda: any(wire.is_call(each, "renew") for each in wire.requests))

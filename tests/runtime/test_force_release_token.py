@@ -11,7 +11,7 @@ server = helpers.server  # runs a test once on each family of servers
 def test_force_release_with_a_stale_token_keeps_the_holder(
     client: fencedlock.Client, name: str
 ) -> None:
-    with client.RLock(name) as token:
+    with fencedlock.RLock(name, client=client) as token:
         bound = client._state.backend.bind_lock(name)
         assert bound.force_release(int(token) - 1, 5) is False
         assert client.inspect(name).token == int(token)

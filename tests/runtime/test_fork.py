@@ -61,7 +61,7 @@ DURING_FIRST_USE = """
 import os, signal, sys, threading, fencedlock
 from fencedlock._backends.redis.scripts import SharedLockScripts
 
-semaphore = fencedlock.connect(sys.argv[1]).Semaphore(sys.argv[2], 2)
+semaphore = fencedlock.Semaphore(sys.argv[2], 2, client=fencedlock.connect(sys.argv[1]))
 make, is_making, parent = SharedLockScripts.__init__, threading.Event(), os.getpid()
 
 def make_slowly(*arguments):
@@ -135,7 +135,10 @@ class TestForkWhileHolding:
             with pytest.raises(fencedlock.AcquireCancelledError):
                 held.acquire(cancel=cancellation)
 
-        held, free = client.RLock(name), client.FairLock(f"{name}/free")
+        held, free = (
+            fencedlock.RLock(name, client=client),
+            fencedlock.FairLock(f"{name}/free", client=client),
+        )
         with held as token, free:
             free.release()
             waiting = threading.Thread(target=wait)

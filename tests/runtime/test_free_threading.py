@@ -92,7 +92,7 @@ def backend_of(client: Client) -> Any:
 @pytest.fixture
 def new_hold(connect: Connect, name: str) -> Callable[[], Hold]:
     """Makes holds that are not registered with a heartbeat."""
-    lock = connect("memory://").RLock(name)
+    lock = fencedlock.RLock(name, client=connect("memory://"))
     with lock:
         hold = lock._handle.own_hold()
     return partial(hold.copy_for, hold.claim, hold.token, math.inf)
@@ -125,9 +125,9 @@ def test_the_owner_and_the_heartbeat_change_the_depth_concurrently(
 
 
 def test_a_claim_that_another_thread_withdraws_leaves_no_hold(connect: Connect, name: str) -> None:
-    lock = connect("memory://").RLock(name)
+    lock = fencedlock.RLock(name, client=connect("memory://"))
     state = lock._handle.settings.state
-    rival = connect("memory://").Lock(name)
+    rival = fencedlock.Lock(name, client=connect("memory://"))
 
     def withdraw() -> None:
         for claim in state.registered_claims():
@@ -142,7 +142,7 @@ def test_a_claim_that_another_thread_withdraws_leaves_no_hold(connect: Connect, 
 
 
 def test_removing_an_ended_hold_keeps_the_owners_next_hold(connect: Connect, name: str) -> None:
-    lock = connect("memory://").RWLock(name).read
+    lock = fencedlock.RWLock(name, client=connect("memory://")).read
     with ThreadPoolExecutor(1) as owner:
         for race in races_in(Hold.take_from_owner):
             owner.submit(lock.acquire).result()
@@ -297,7 +297,7 @@ def test_a_drop_in_lock_in_a_context_variable_is_not_renewed_for_ever(
 def test_the_gil_stays_disabled_here_and_in_a_child(server: RedisServer) -> None:
     program = f"""if True:
         import sys, fencedlock.asyncio
-        with fencedlock.connect({server.url!r}).RLock("gil"):
+        with fencedlock.RLock("gil", client=fencedlock.connect({server.url!r})):
             sys.exit(sys._is_gil_enabled())
     """
     subprocess.run([sys.executable, "-c", program], check=True)
@@ -339,12 +339,16 @@ def test_parallel_threads_exclude_each_other_with_a_busy_heartbeat(
     monkeypatch.setattr(scheduler, "SYNC_SECONDS", 0.0)
     url = own_server(any_kind_of(kind) if kind in ("redis", "postgresql") else kind).url
     client = connect(url)
-    locks: list[Any] = [client.RLock("a"), client.FairLock("b"), client.Lock("c")]
+    locks: list[Any] = [
+        fencedlock.RLock("a", client=client),
+        fencedlock.FairLock("b", client=client),
+        fencedlock.Lock("c", client=client),
+    ]
     entries: dict[str, list[int]] = {lock.name: [] for lock in locks}
     deadline = Deadline(5)
 
     def work(number: int) -> None:
-        own = client.RLock(f"own/{number}")
+        own = fencedlock.RLock(f"own/{number}", client=client)
         for lock in itertools.cycle(locks):
             with own, lock as token:
                 entries[lock.name].append(int(token))

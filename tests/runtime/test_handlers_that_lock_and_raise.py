@@ -40,24 +40,29 @@ def plain(lock: Any) -> Statement:
 
 
 def within(client: Client, name: str) -> Statement:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     return entering(lock.within(60), lock)
 
 
 def multi(client: Client, name: str) -> Statement:
-    lock = client.RLock(name)
-    return entering(fencedlock.MultiLock([lock, client.RLock(f"{name}/second")]), lock)
+    lock = fencedlock.RLock(name, client=client)
+    return entering(
+        fencedlock.MultiLock([lock, fencedlock.RLock(f"{name}/second", client=client)]), lock
+    )
 
 
 def decorated(client: Client, name: str) -> Statement:
-    return Statement(fencedlock.exclusive(name, client=client)(lambda: None), client.RLock(name))
+    return Statement(
+        fencedlock.exclusive(name, client=client)(lambda: None),
+        fencedlock.RLock(name, client=client),
+    )
 
 
 STATEMENTS: dict[str, Callable[[Client, str], Statement]] = {
-    "RLock": lambda client, name: plain(client.RLock(name)),
-    "FairLock": lambda client, name: plain(client.FairLock(name)),
-    "read": lambda client, name: plain(client.RWLock(name).read),
-    "write": lambda client, name: plain(client.RWLock(name).write),
+    "RLock": lambda client, name: plain(fencedlock.RLock(name, client=client)),
+    "FairLock": lambda client, name: plain(fencedlock.FairLock(name, client=client)),
+    "read": lambda client, name: plain(fencedlock.RWLock(name, client=client).read),
+    "write": lambda client, name: plain(fencedlock.RWLock(name, client=client).write),
     "within": within,
     "MultiLock": multi,
     "decorator": decorated,
@@ -130,14 +135,14 @@ def test_a_handler_that_acquires_releases_and_raises_leaves_the_depth_unchanged(
 def test_a_statement_releases_only_its_own_level_whatever_the_handler_does(
     use: Callable[[Any], int], outer_levels: int, client: Client, name: str
 ) -> None:
-    check_each_place(client, plain(client.RLock(name)), use, outer_levels)
+    check_each_place(client, plain(fencedlock.RLock(name, client=client)), use, outer_levels)
 
 
 @pytest.mark.parametrize("use", [acquire_and_release, acquire_and_keep])
 def test_a_downgraded_lock_is_released_once_if_a_handler_reads_and_raises(
     use: Callable[[Any], int], client: Client, name: str
 ) -> None:
-    both = client.RWLock(name)
+    both = fencedlock.RWLock(name, client=client)
     kept = []
 
     def handle() -> None:
@@ -166,8 +171,8 @@ def test_a_downgraded_lock_is_released_once_if_a_handler_reads_and_raises(
 def test_a_skipped_exit_releases_the_lock_after_a_handler_has_interrupted_the_entry(
     is_same_lock: bool, client: Client, name: str
 ) -> None:
-    lock = client.RLock(name)
-    handlers_lock = lock if is_same_lock else client.RLock(f"{name}/handler")
+    lock = fencedlock.RLock(name, client=client)
+    handlers_lock = lock if is_same_lock else fencedlock.RLock(f"{name}/handler", client=client)
     for number in itertools.count(1):
         exit_ = exit_of_statement(lock)
         handler = Handler(number, lambda: enter_and_leave(handlers_lock))

@@ -26,7 +26,7 @@ def test_an_idle_heartbeat_sleeps_until_the_next_lock(client: fencedlock.Client,
     client._state.scheduler.start()
     wait_for_heartbeat(client)
     eventually(lambda: waits_only_for_mail(client), 20)
-    lock = client.Lock(name, max_hold=0.5)
+    lock = fencedlock.Lock(name, max_hold=0.5, client=client)
     lock.acquire()
     assert lock.lost.wait(60)
 

@@ -72,8 +72,8 @@ class _Stage:
     def __init__(self, connect: Connect, server: LockServer, name: str) -> None:
         self.client = connect(server.url, ttl=TTL_SECONDS)
         self.other = connect(server.url, ttl=TTL_SECONDS)
-        self.lock = self.client.RLock(name)
-        self.theirs = self.other.RLock(name)
+        self.lock = fencedlock.RLock(name, client=self.client)
+        self.theirs = fencedlock.RLock(name, client=self.other)
         with self.lock:
             pass  # run the one-time setup
         with self.theirs:
@@ -151,7 +151,7 @@ class _Stage:
         def use() -> None:
             with self.client._state.mutex:
                 pass
-            lock = self.client.RLock(f"{self.lock.name}/works")
+            lock = fencedlock.RLock(f"{self.lock.name}/works", client=self.client)
             outcome.append(lock.acquire(timeout=5))
             lock.release()
 
@@ -226,9 +226,9 @@ def test_an_interrupt_anywhere_in_a_call_propagates_and_leaks_no_lock(
 def test_an_interrupt_anywhere_in_a_multilock_leaves_no_lock_held(
     is_busy: bool, stage: _Stage, name: str
 ) -> None:
-    locks = [stage.client.RLock(f"{name}/{number}") for number in range(4)]
+    locks = [fencedlock.RLock(f"{name}/{number}", client=stage.client) for number in range(4)]
     multi = fencedlock.MultiLock(locks).within(0)
-    busy = stage.other.RLock(f"{name}/1")
+    busy = fencedlock.RLock(f"{name}/1", client=stage.other)
 
     def use() -> None:
         with suppress(fencedlock.AcquireTimeoutError), multi:
@@ -259,7 +259,7 @@ def test_an_interrupt_anywhere_in_a_multilock_leaves_no_lock_held(
 def test_an_interrupted_waiter_is_removed_from_the_local_queue(
     size: int, stage: _Stage, name: str
 ) -> None:
-    state, lock = stage.client._state, stage.client.FairLock(name)
+    state, lock = stage.client._state, fencedlock.FairLock(name, client=stage.client)
     state.backend.waiters_per_queue = size
 
     def visit() -> None:
@@ -284,8 +284,8 @@ def test_an_interrupted_waiter_is_removed_from_the_local_queue(
 
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 def test_an_interrupted_first_waiter_leaves_no_local_queue(stage: _Stage, name: str) -> None:
-    lock = stage.client.RLock(name)
-    with stage.client.Lock(name):
+    lock = fencedlock.RLock(name, client=stage.client)
+    with fencedlock.Lock(name, client=stage.client):
         assert not lock.acquire(timeout=0.005)  # subscribes to notifications
         for number in range(1, MAX_PLACES):
             interrupt = Interrupt(number, TimeLimit)
@@ -345,7 +345,7 @@ def test_an_interrupted_close_can_be_retried_and_frees_the_lock(
     other = connect(server.url)
     for number in range(1, MAX_PLACES):
         client = connect(server.url, ttl=TTL_SECONDS)
-        lock = client.RLock(name)
+        lock = fencedlock.RLock(name, client=client)
         lock.acquire()
         interrupt = Interrupt(number, TimeLimit)
         try:
@@ -367,7 +367,7 @@ def test_an_interrupted_first_acquire_leaves_the_client_usable(
     other = connect(server.url)
     for number in range(1, MAX_PLACES, 1 if type(server) is RedisServer else 5):
         client = connect(server.url, ttl=TTL_SECONDS)
-        lock = client.RLock(name)
+        lock = fencedlock.RLock(name, client=client)
         interrupt = Interrupt(number, TimeLimit)
         try:
             interrupt.run(lock.acquire)
@@ -484,7 +484,7 @@ def test_an_interrupt_ends_an_acquire_on_a_frozen_server(
 ) -> None:
     alarm(kind)
     server = new_server()
-    lock = connect(server.url, ttl=TTL_SECONDS).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(server.url, ttl=TTL_SECONDS))
     with lock:
         pass
     server.freeze()
@@ -509,7 +509,7 @@ def test_an_interrupt_while_opening_a_connection_propagates_unchanged(
 ) -> None:
     """redis-py wraps a TimeoutError in its own exceptions twice."""
     alarm(kind)
-    lock = connect(own_server().url).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(own_server().url))
 
     def signal_once(*_: object) -> None:
         monkeypatch.undo()
@@ -594,7 +594,8 @@ sys.addaudithook(watch)
 
 import fencedlock
 client, other = (fencedlock.connect(sys.argv[1], ttl=5) for _ in range(2))
-lock, theirs = client.FairLock("imports"), other.FairLock("imports")
+lock = fencedlock.FairLock("imports", client=client)
+theirs = fencedlock.FairLock("imports", client=other)
 condition = threading.Condition(lock)
 taken, ending = threading.Event(), threading.Event()
 
@@ -629,7 +630,7 @@ other.force_release("imports")
 fails(lock.renew)
 fails(lock.release)
 thread.join()
-kept = client.Lock("imports/kept")
+kept = fencedlock.Lock("imports/kept", client=client)
 kept.acquire()
 fails(lambda: kept.release(keep=0.1))
 client.close()

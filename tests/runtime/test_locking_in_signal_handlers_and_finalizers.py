@@ -132,7 +132,7 @@ def stage(backend: LockServer, server_kind: str, connect: Connect, name: str) ->
 def test_a_handler_acquires_an_uncontended_lock_without_waiting(
     kind: str, depth: int, stage: Stage
 ) -> None:
-    lock = getattr(stage.client, kind)(stage.name)
+    lock = getattr(fencedlock, kind)(stage.name, client=stage.client)
     visit(lock)
     tokens: list[int] = []
 
@@ -154,7 +154,7 @@ def test_a_handler_acquires_an_uncontended_lock_without_waiting(
 
 
 def test_a_nonblocking_acquire_succeeds_despite_a_handler(stage: Stage) -> None:
-    lock = stage.client.RLock(stage.name)
+    lock = fencedlock.RLock(stage.name, client=stage.client)
 
     def act() -> None:
         with lock.within(0):
@@ -167,8 +167,8 @@ def test_a_nonblocking_acquire_succeeds_despite_a_handler(stage: Stage) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["RLock", "FairLock"])
 def test_a_handler_waits_only_for_the_other_holder(kind: str, stage: Stage) -> None:
-    lock = getattr(stage.client, kind)(stage.name)
-    theirs = stage.other.Lock(stage.name)
+    lock = getattr(fencedlock, kind)(stage.name, client=stage.client)
+    theirs = fencedlock.Lock(stage.name, client=stage.other)
     releases: list[Future[None]] = []
 
     def release_for_a_waiter() -> None:
@@ -198,7 +198,7 @@ def test_a_handler_during_a_hand_off_preserves_mutual_exclusion(
 ) -> None:
     """The first of two threads may wait at the server. The release passes the lock to the next."""
     monkeypatch.setattr(local_queues, "BATCH_REQUEST_SECONDS", 600)
-    lock = stage.client.RLock(stage.name)
+    lock = fencedlock.RLock(stage.name, client=stage.client)
     inside = threading.RLock()
     tokens: list[int] = []
     rivals: list[Future[None]] = []
@@ -230,11 +230,11 @@ def test_non_reentrant_locks_are_never_held_twice(kind: str, stage: Stage) -> No
     first: Any
     second: Any
     if kind == "Lock":
-        first = second = stage.client.Lock(stage.name)
+        first = second = fencedlock.Lock(stage.name, client=stage.client)
     elif kind == "permit":
-        first = second = stage.client.BoundedSemaphore(stage.name, 1)
+        first = second = fencedlock.BoundedSemaphore(stage.name, 1, client=stage.client)
     else:
-        both = stage.client.RWLock(stage.name)
+        both = fencedlock.RWLock(stage.name, client=stage.client)
         first, second = both.read, both.write
     is_inside = False
     successes = []
@@ -263,7 +263,10 @@ def test_non_reentrant_locks_are_never_held_twice(kind: str, stage: Stage) -> No
 
 @pytest.mark.parametrize("server_kind", ["memory", "valkey"])
 def test_a_lock_that_the_handler_keeps_is_not_granted_again(stage: Stage) -> None:
-    ours, handlers = stage.client.Lock(stage.name), stage.client.Lock(stage.name)
+    ours, handlers = (
+        fencedlock.Lock(stage.name, client=stage.client),
+        fencedlock.Lock(stage.name, client=stage.client),
+    )
 
     for number in itertools.count(1):
         handler = Handler(number, lambda: handlers.acquire(blocking=False))
@@ -280,7 +283,7 @@ def test_a_lock_that_the_handler_keeps_is_not_granted_again(stage: Stage) -> Non
 @pytest.mark.parametrize("server_kind", ["memory", "valkey"])
 def test_release_with_keep_blocks_other_clients_despite_a_handler(stage: Stage) -> None:
     for number in itertools.count(1):
-        lock = stage.client.RLock(f"{stage.name}/{number}")
+        lock = fencedlock.RLock(f"{stage.name}/{number}", client=stage.client)
 
         def try_it(lock: fencedlock.RLock = lock) -> None:
             if lock.acquire(blocking=False):
@@ -289,7 +292,9 @@ def test_release_with_keep_blocks_other_clients_despite_a_handler(stage: Stage) 
         lock.acquire()
         handler = Handler(number, try_it)
         handler.run(lambda: lock.release(keep=TTL_SECONDS))  # noqa: B023
-        assert not stage.other.RLock(lock.name).acquire(blocking=False), handler.where
+        assert not fencedlock.RLock(lock.name, client=stage.other).acquire(blocking=False), (
+            handler.where
+        )
         if not handler.came:
             break
     assert number > 10
@@ -297,7 +302,7 @@ def test_release_with_keep_blocks_other_clients_despite_a_handler(stage: Stage) 
 
 @pytest.mark.parametrize("server_kind", ["memory", "valkey"])
 def test_a_handler_does_not_hide_a_loss_from_the_release(stage: Stage) -> None:
-    lock = stage.client.RLock(stage.name)
+    lock = fencedlock.RLock(stage.name, client=stage.client)
 
     def handle() -> None:
         with suppress(fencedlock.LockLostError):
@@ -306,7 +311,7 @@ def test_a_handler_does_not_hide_a_loss_from_the_release(stage: Stage) -> None:
     for number in itertools.count(1):
         lock.acquire()
         stage.other.force_release(stage.name)
-        visit(stage.other.RLock(stage.name))
+        visit(fencedlock.RLock(stage.name, client=stage.other))
         handler = Handler(number, handle)
         with pytest.raises(fencedlock.LockLostError):
             handler.run(lock.release)
@@ -336,7 +341,10 @@ def test_a_handler_waits_at_the_server_and_not_behind_other_threads(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The interrupted thread may be the one that reads the notifications of those threads."""
-    lock, theirs = stage.client.RLock(stage.name), stage.other.Lock(stage.name)
+    lock, theirs = (
+        fencedlock.RLock(stage.name, client=stage.client),
+        fencedlock.Lock(stage.name, client=stage.other),
+    )
 
     def waiters_at_server() -> int:
         return len(stage.other.inspect(stage.name).waiters)
@@ -374,7 +382,10 @@ def test_a_handler_that_interrupts_an_inspection_leaves_the_backlog(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The threads ahead of the handler may need the connection of the interrupted request."""
-    lock, theirs = stage.client.RLock(stage.name), stage.other.Lock(stage.name)
+    lock, theirs = (
+        fencedlock.RLock(stage.name, client=stage.client),
+        fencedlock.Lock(stage.name, client=stage.other),
+    )
     backend: Any = stage.client._state.backend
     converse = backend.connections.converse
 
@@ -407,17 +418,22 @@ def test_a_handler_that_interrupts_an_inspection_leaves_the_backlog(
 def test_a_member_that_is_stuck_in_a_handler_does_not_block_the_backlog(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock, theirs = stage.client.RLock(stage.name, ttl=2), stage.other.Lock(stage.name)
+    lock, theirs = (
+        fencedlock.RLock(stage.name, ttl=2, client=stage.client),
+        fencedlock.Lock(stage.name, client=stage.other),
+    )
     joined = []
 
     def join_a_worker() -> None:
-        worker = stage.pool.submit(visit, stage.client.RLock(stage.name))
+        worker = stage.pool.submit(visit, fencedlock.RLock(stage.name, client=stage.client))
         eventually(lambda: stage.client._state.queues.backlog_of(stage.name) or worker.done())
         theirs.release()
         joined.append(worker.result(PATIENCE_SECONDS))
 
-    with stage.other.Lock(f"{stage.name}/busy") as busy:
-        stage.pool.submit(visit, stage.client.RLock(busy.lock))  # now no claim skips its queue
+    with fencedlock.Lock(f"{stage.name}/busy", client=stage.other) as busy:
+        stage.pool.submit(
+            visit, fencedlock.RLock(busy.lock, client=stage.client)
+        )  # now no claim skips its queue
         eventually(lambda: stage.other.inspect(busy.lock).waiters)
         theirs.acquire()
         _interrupt_first_sleep(monkeypatch, join_a_worker)
@@ -441,7 +457,7 @@ def test_a_finalizer_can_acquire_while_the_thread_owner_is_created(
         make(self, life)
 
     with fencedlock.connect("memory://") as client, ThreadPoolExecutor(1) as pool:
-        lock = client.RLock("first use")
+        lock = fencedlock.RLock("first use", client=client)
         monkeypatch.setattr(owners.ThreadOwner, "__init__", interrupted)
         tokens.append(pool.submit(visit, lock).result())
     assert len(tokens) == 2
@@ -466,9 +482,9 @@ class Finalized:
 @pytest.mark.parametrize("is_busy", [False, True], ids=["free", "busy"])
 def test_a_finalizer_in_the_heartbeat_does_not_wait(is_busy: bool, stage: Stage) -> None:
     outcomes: list[object] = []
-    lock = stage.client.RLock(stage.name)
+    lock = fencedlock.RLock(stage.name, client=stage.client)
     scheduler = stage.client._state.scheduler
-    theirs = stage.other.RLock(stage.name)
+    theirs = fencedlock.RLock(stage.name, client=stage.other)
     if is_busy:
         theirs.acquire()
 
@@ -494,13 +510,13 @@ def test_a_finalizer_in_the_heartbeat_does_not_wait(is_busy: bool, stage: Stage)
 @pytest.mark.parametrize("server_kind", ["valkey"])
 def test_an_on_lost_callback_can_wait_for_a_lock(stage: Stage) -> None:
     seen: list[bool] = []
-    busy = stage.other.Lock(f"{stage.name}/busy")
+    busy = fencedlock.Lock(f"{stage.name}/busy", client=stage.other)
 
     def on_lost(*_: object) -> None:
-        with stage.client.RLock(busy.name):
+        with fencedlock.RLock(busy.name, client=stage.client):
             seen.append(is_service_thread())
 
-    lock = stage.client.RLock(stage.name, on_lost=on_lost)
+    lock = fencedlock.RLock(stage.name, on_lost=on_lost, client=stage.client)
     with busy, pytest.raises(fencedlock.LockLostError), lock:
         stage.other.force_release(stage.name)
         with pytest.raises(fencedlock.LockLostError):
@@ -537,14 +553,14 @@ def test_a_handler_does_not_deadlock_with_a_clients_first_call(
         slow.append(time.monotonic() - begun)
 
     def use() -> None:
-        with client.RLock(f"{name}/handler"):
+        with fencedlock.RLock(f"{name}/handler", client=client):
             pass
 
     before = signal.signal(signal.SIGALRM, handle)
     try:
         for number in range(CLOSES):
             client = connect(server.url, ttl=20)
-            lock = client.RLock(name)
+            lock = fencedlock.RLock(name, client=client)
             signal.setitimer(signal.ITIMER_REAL, 0.00003 + number * 2e-5)
             suppressed(lock.acquire)
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -569,14 +585,17 @@ def test_a_handler_can_acquire_while_its_thread_holds_the_client_mutex(
     The listener thread and the heartbeat thread both need this mutex.
     """
     client, other = connect(server.url, ttl=2), connect(server.url)
-    theirs, in_handler = other.Lock(name), other.Lock(f"{name}/handler")
+    theirs, in_handler = (
+        fencedlock.Lock(name, client=other),
+        fencedlock.Lock(f"{name}/handler", client=other),
+    )
     waiting, handled = Claim.waiting, list[str]()
 
     def handle() -> None:
         theirs.release()
         time.sleep(0.2)  # the client is notified of this release
         threading.Timer(busy_seconds, in_handler.release).start()
-        with client.RLock(in_handler.name):
+        with fencedlock.RLock(in_handler.name, client=client):
             handled.append("done")
 
     def interrupted(claim: Claim, answer: Any) -> None:
@@ -587,7 +606,10 @@ def test_a_handler_can_acquire_while_its_thread_holds_the_client_mutex(
 
     theirs.acquire()
     in_handler.acquire()
-    kept, lock = client.RLock(f"{name}/kept"), client.RLock(name)
+    kept, lock = (
+        fencedlock.RLock(f"{name}/kept", client=client),
+        fencedlock.RLock(name, client=client),
+    )
     with kept:
         monkeypatch.setattr(Claim, "waiting", interrupted)
         assert lock.acquire(timeout=20)

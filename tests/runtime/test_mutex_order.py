@@ -67,10 +67,13 @@ def test_mutexes_are_acquired_in_the_documented_order(
         if name.startswith("fencedlock.") and "STATE_MUTEX" in vars(module):
             monkeypatch.setattr(module, "STATE_MUTEX", state_mutex)
     client = connect(url, on_lost=lambda *_: None)
-    lock, waiters = client.FairLock("x"), [contender(each, client) for each in ("thread", "task")]
+    lock, waiters = (
+        fencedlock.FairLock("x", client=client),
+        [contender(each, client) for each in ("thread", "task")],
+    )
     with pytest.raises(fencedlock.LockLostError), lock, lock:
         queue_up(client, "x", *waiters)
-        assert not client.Lock("x").acquire(timeout=0.3)
+        assert not fencedlock.Lock("x", client=client).acquire(timeout=0.3)
         lock.renew(20)
         client.force_release("x")
         lock.renew()

@@ -32,23 +32,28 @@ def test_outage_timeout_limits_every_kind_of_call(
     server = new_server()
     client = connect(server.url, **HASTY)
     eventually(lambda: reaches(client))
-    renewed, released, detached, *members = locks = [client.Lock(name) for name in "abcde"]
+    renewed, released, detached, *members = locks = [
+        fencedlock.Lock(name, client=client) for name in "abcde"
+    ]
     for lock in locks:
         lock.acquire()
     secret = detached.detach()
     calls: list[Callable[[], object]] = [
-        partial(client.RLock("x").acquire, timeout=LONG_SECONDS),
-        partial(client.RLock("x").acquire, blocking=False),
-        client.FairLock("y").acquire,
-        partial(client.Semaphore("s", 2).acquire, timeout=LONG_SECONDS),
-        partial(client.RWLock("rw").read.acquire, timeout=LONG_SECONDS),
-        partial(fencedlock.MultiLock([client.Lock("m")]).acquire, timeout=LONG_SECONDS),
+        partial(fencedlock.RLock("x", client=client).acquire, timeout=LONG_SECONDS),
+        partial(fencedlock.RLock("x", client=client).acquire, blocking=False),
+        fencedlock.FairLock("y", client=client).acquire,
+        partial(fencedlock.Semaphore("s", 2, client=client).acquire, timeout=LONG_SECONDS),
+        partial(fencedlock.RWLock("rw", client=client).read.acquire, timeout=LONG_SECONDS),
+        partial(
+            fencedlock.MultiLock([fencedlock.Lock("m", client=client)]).acquire,
+            timeout=LONG_SECONDS,
+        ),
         fencedlock.exclusive("f", timeout=LONG_SECONDS, client=client)(lambda: None),
-        partial(client.Election("election").campaign, timeout=LONG_SECONDS),
-        client.Election("election").leader,
+        partial(fencedlock.Election("election", client=client).campaign, timeout=LONG_SECONDS),
+        fencedlock.Election("election", client=client).leader,
         partial(detached.attach, secret),
         renewed.renew,
-        client.Lock("x").locked,
+        fencedlock.Lock("x", client=client).locked,
         client.ping,
         partial(client.force_release, "x"),
         lambda: list(client.locks()),
@@ -115,7 +120,7 @@ def test_a_slow_first_call_does_not_trigger_outage_timeout(
     if world == "tasks":
         asyncio.run(main())
     else:
-        with client.RLock("x"):
+        with fencedlock.RLock("x", client=client):
             pass
 
 
@@ -126,12 +131,15 @@ def test_a_held_lock_is_renewed_while_other_calls_time_out(
     proxy, url = link
     client = connect(url, outage_timeout=0.001, ttl=9)
     eventually(lambda: reaches(client))
-    lock = client.RLock("held")
+    lock = fencedlock.RLock("held", client=client)
     with lock:
         proxy.round_trip_seconds = 0.6
         first_lease_ends_at = time.monotonic() + 9
         while time.monotonic() < first_lease_ends_at:
-            with suppress(BackendUnavailableError), client.RLock(str(time.monotonic())):
+            with (
+                suppress(BackendUnavailableError),
+                fencedlock.RLock(str(time.monotonic()), client=client),
+            ):
                 pass
         lock.ensure_held()
         proxy.round_trip_seconds = 0.001
@@ -141,8 +149,11 @@ def test_a_busy_lock_does_not_trigger_outage_timeout(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
     client = connect(backend.url, **HASTY)
-    with connect(backend.url).Lock(name), ThreadPoolExecutor(5) as pool:
-        waiters = [pool.submit(client.RLock(name).acquire, timeout=1.2) for _ in range(5)]
+    with fencedlock.Lock(name, client=connect(backend.url)), ThreadPoolExecutor(5) as pool:
+        waiters = [
+            pool.submit(fencedlock.RLock(name, client=client).acquire, timeout=1.2)
+            for _ in range(5)
+        ]
         assert [each.result() for each in waiters] == [False] * 5
 
 

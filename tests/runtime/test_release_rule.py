@@ -62,7 +62,9 @@ def hold_together(
     if world == "task":
         asyncio.run(in_task())
     else:
-        with fencedlock.MultiLock([client.Lock(name) for name, client in locks.items()]):
+        with fencedlock.MultiLock(
+            [fencedlock.Lock(name, client=client) for name, client in locks.items()]
+        ):
             body()
 
 
@@ -149,7 +151,7 @@ def test_the_second_attempt_does_not_use_another_silent_connection(
     wire = proxy(server)
     holder = connect(wire.url, ttl=600, outage_timeout=3)
     connections = holder._state.backend.connections  # type: ignore[attr-defined]
-    with pytest.raises(fencedlock.LockLostError), holder.RLock(name):
+    with pytest.raises(fencedlock.LockLostError), fencedlock.RLock(name, client=holder):
         for opened in [connections._take(60) for _ in range(4)]:
             connections._add_idle(opened)
         client.force_release(name)
@@ -170,7 +172,7 @@ def test_a_quorum_reports_no_loss_if_its_next_acquisition_has_completed_the_rele
     client = connect(f"redis+quorum://{hosts}?quarantine=0", ttl=600, outage_timeout=2)
     client.statistics()
     nodes: list[Node] = client._state.backend._nodes  # type: ignore[attr-defined]
-    lock = client.Lock("x")
+    lock = fencedlock.Lock("x", client=client)
     lock.acquire()
     lock.renew()
     with monkeypatch.context() as paused:
@@ -181,7 +183,7 @@ def test_a_quorum_reports_no_loss_if_its_next_acquisition_has_completed_the_rele
         eventually(lambda: all(node._withdrawals for node in nodes[1:]))
         for wire in wires:
             wire.rule = lambda _request: None
-        with client.Lock("y"):
+        with fencedlock.Lock("y", client=client):
             pass
     wait_for_heartbeat(client)
     eventually(lambda: not len(client._state.scheduler.cleanups) and is_free(client, "x"))
@@ -194,7 +196,7 @@ def test_a_release_that_the_heartbeat_repeats_after_an_interrupt_is_not_reported
 ) -> None:
     client = connect("memory://" if kind == "memory" else server_of(kind).url, ttl=600)
     client.statistics()
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     lock.acquire()
     with monkeypatch.context() as paused:
         paused.setattr(Cleanups, "due", float("inf"))  # The heartbeat does not retry yet.
@@ -218,7 +220,7 @@ def test_an_interrupt_at_any_point_of_a_release_reports_no_loss(
     client = connect("memory://")
     client.statistics()
     for number in itertools.count(1):
-        lock = client.Lock(f"{name}/{number}")
+        lock = fencedlock.Lock(f"{name}/{number}", client=client)
         lock.acquire()
         interrupt = Interrupt(number, TimeLimit)
         with suppress(TimeLimit):
@@ -240,7 +242,7 @@ def test_closing_a_client_with_many_locks_reports_exactly_the_lost_ones(
     lost: list[str] = []
     client = connect(url, ttl=600, on_lost=lambda lock, _reason: lost.append(lock.name))
     statistics = client.statistics()
-    locks = [client.Lock(f"{name}/{number}") for number in range(105)]
+    locks = [fencedlock.Lock(f"{name}/{number}", client=client) for number in range(105)]
     for lock in locks:
         lock.acquire()
     broken = [locks[50].name, locks[104].name]

@@ -78,7 +78,7 @@ def test_a_lock_is_usable_and_becomes_free_after_two_interrupts(
 
 def test_a_lost_lock_can_be_reacquired_after_a_skipped_exit(connect: Connect, name: str) -> None:
     client = connect("memory://")
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     exit_ = exit_of_statement(lock)
     lock.__enter__()
     client.force_release(name)

@@ -171,7 +171,7 @@ def test_a_handler_runs_while_waiting_for_a_mutex_or_fence_guard(
 def test_a_handler_runs_during_election_run_and_observe(
     assert_runs_handler: Check, connect: Connect, name: str
 ) -> None:
-    election = connect("memory://").Election(name)
+    election = fencedlock.Election(name, client=connect("memory://"))
     assert_runs_handler(lambda: election.run(lambda term: term.lost.wait()), election.leader)
     assert_runs_handler(lambda: list(election.observe(interval=60)))
 
@@ -181,8 +181,8 @@ def test_a_handler_runs_while_waiting_for_a_busy_lock(
 ) -> None:
     url = server_of(family).url
     holder = connect(url, **SETTINGS)
-    waiter = connect(url, **SETTINGS).FairLock(name)
-    with holder.RLock(name):
+    waiter = fencedlock.FairLock(name, client=connect(url, **SETTINGS))
+    with fencedlock.RLock(name, client=holder):
         wait = partial(waiter.acquire, timeout=FOR_EVER)
         # Several signals, because the first sleeps of a waiter are short anyway.
         assert_runs_handler(wait, lambda: holder.inspect(name).waiters, signals=4)

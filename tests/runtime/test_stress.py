@@ -41,7 +41,7 @@ def test_a_token_that_does_not_increase_is_noticed(value: int) -> None:
 def test_a_stall_is_reported_with_the_stacks(
     server: RedisServer, client: fencedlock.Client, name: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    with client.Lock(f"{name}/Lock"):
+    with fencedlock.Lock(f"{name}/Lock", client=client):
         assert not stress.run(stress.Plan(server.url, name, seconds=30))
     errors = capfd.readouterr().err
     assert ": stall: " in errors

@@ -27,12 +27,12 @@ def test_the_lock_of_an_exited_thread_expires_and_is_reported_lost(
     client = connect(
         server.url, ttl=TTL_SECONDS, on_lost=lambda lock, reason: lost.append((lock.name, reason))
     )
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     thread = threading.Thread(target=lock.acquire)
     thread.start()
     thread.join()
     assert lock.locked()
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         assert lock.abandoned is True
     reason = "its thread ended without a release (to keep a lock after its thread ends, use Lock)"
     eventually(lambda: lost == [(name, reason)])
@@ -45,7 +45,7 @@ def test_the_lock_of_an_exited_low_level_thread_expires(
     import _thread
 
     client = connect(server.url, ttl=TTL_SECONDS)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     _thread.start_new_thread(lock.acquire, ())
     eventually(lambda: lock.locked())
     assert lock.acquire(timeout=20) is True
@@ -55,7 +55,8 @@ def test_the_lock_of_an_exited_low_level_thread_expires(
 SCRIPT = """
 import sys, threading, fencedlock
 client = fencedlock.connect(sys.argv[1], ttl=30)
-held, awaited = client.RLock(sys.argv[2]), client.FairLock(sys.argv[3])
+held = fencedlock.RLock(sys.argv[2], client=client)
+awaited = fencedlock.FairLock(sys.argv[3], client=client)
 held.acquire()
 threading.Thread(target=awaited.acquire, daemon=True).start()
 print("ready", flush=True)
@@ -70,7 +71,7 @@ def test_interpreter_exit_releases_locks_and_removes_waiters(
     server: LockServer, client: fencedlock.Client, name: str, end: str
 ) -> None:
     awaited = f"{name}/awaited"
-    with client.FairLock(awaited):
+    with fencedlock.FairLock(awaited, client=client):
         command = [sys.executable, "-W", "error", "-c", SCRIPT, server.url, name, awaited, end]
         with subprocess.Popen(
             command,
@@ -92,7 +93,7 @@ def test_interpreter_exit_releases_locks_and_removes_waiters(
 def test_a_multiprocessing_child_releases_its_locks_at_exit(
     server: LockServer, client: fencedlock.Client, name: str
 ) -> None:
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     with pytest.MonkeyPatch.context():
         child = multiprocessing.get_context("fork").Process(target=lock.acquire)
         child.start()
@@ -133,7 +134,7 @@ EXIT_AFTER_LOSS = """
 import logging, sys, fencedlock
 logging.disable()
 client = fencedlock.connect("memory://")
-with client.RLock("x", raise_on_release_error={raises}):
+with fencedlock.RLock("x", raise_on_release_error={raises}, client=client):
     if {is_lost}:
         client.force_release("x")
     sys.exit({code})

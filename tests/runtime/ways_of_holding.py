@@ -40,7 +40,7 @@ class Way:
         self.lock: Any = self.make()
 
     def make(self) -> Any:
-        return self.client.RLock(self.name)
+        return fencedlock.RLock(self.name, client=self.client)
 
     def prepare(self) -> None:
         """Run before ``act``, without interrupts."""
@@ -58,7 +58,7 @@ class Way:
 
 class WithLock(Way):
     def make(self) -> Any:
-        return self.client.Lock(self.name)
+        return fencedlock.Lock(self.name, client=self.client)
 
 
 class Nested(Way):
@@ -101,7 +101,7 @@ class Acquire(Way):
 
 class Busy(Way):
     def prepare(self) -> None:
-        self.theirs = self.other.Lock(self.name)
+        self.theirs = fencedlock.Lock(self.name, client=self.other)
         assert self.theirs.acquire(timeout=PATIENCE_SECONDS)
 
     def act(self) -> None:
@@ -116,7 +116,7 @@ class Contended(Way):
     """The thread waits for a holder in another client, and two local threads wait for it."""
 
     def prepare(self) -> None:
-        self.theirs = self.other.Lock(self.name)
+        self.theirs = fencedlock.Lock(self.name, client=self.other)
         assert self.theirs.acquire(timeout=PATIENCE_SECONDS)
         self.has_acted = False
         self.pool = ThreadPoolExecutor(3)
@@ -164,13 +164,16 @@ class Attaching(Way):
 
     def finish(self) -> None:
         wait_for_heartbeat(self.client)  # a withdrawal leaves the lock detached
-        with suppress(fencedlock.NotOwnedError), self.other.Lock(self.name).attaching(self.secret):
+        with (
+            suppress(fencedlock.NotOwnedError),
+            fencedlock.Lock(self.name, client=self.other).attaching(self.secret),
+        ):
             pass
 
 
 class WithSemaphore(Way):
     def make(self) -> Any:
-        return self.client.BoundedSemaphore(self.name, 1)
+        return fencedlock.BoundedSemaphore(self.name, 1, client=self.client)
 
     def again(self) -> AbstractContextManager[object]:
         return self.lock.permit(timeout=PATIENCE_SECONDS)  # type: ignore[no-any-return]
@@ -192,12 +195,12 @@ class AcquireSemaphore(Acquire, WithSemaphore):
 
 class Read(Way):
     def make(self) -> Any:
-        return self.client.RWLock(self.name).read
+        return fencedlock.RWLock(self.name, client=self.client).read
 
 
 class Write(Way):
     def make(self) -> Any:
-        self.both = self.client.RWLock(self.name)
+        self.both = fencedlock.RWLock(self.name, client=self.client)
         return self.both.write
 
 
@@ -213,7 +216,10 @@ class Downgrade(Write):
 class Multi(Way):
     def make(self) -> Any:
         self.names = [f"{self.name}/a", f"{self.name}/b"]
-        locks = [self.client.RLock(self.names[0]), self.client.Lock(self.names[1])]
+        locks = [
+            fencedlock.RLock(self.names[0], client=self.client),
+            fencedlock.Lock(self.names[1], client=self.client),
+        ]
         return fencedlock.MultiLock(locks)
 
 
@@ -223,13 +229,13 @@ class AcquireMulti(Acquire, Multi):
 
 class BusyMulti(Multi, Busy):
     def prepare(self) -> None:
-        self.theirs = self.other.Lock(self.names[1])
+        self.theirs = fencedlock.Lock(self.names[1], client=self.other)
         assert self.theirs.acquire(timeout=PATIENCE_SECONDS)
 
 
 class Run(Way):
     def make(self) -> Any:
-        return self.client.Election(self.name)
+        return fencedlock.Election(self.name, client=self.client)
 
     def act(self) -> None:
         self.lock.run(lambda _: None)
@@ -272,13 +278,13 @@ class Exclusive(Way):
 
     def make(self) -> Any:
         self.function = fencedlock.exclusive(self.name, client=self.client)(lambda: None)
-        return self.client.FairLock(self.name)
+        return fencedlock.FairLock(self.name, client=self.client)
 
 
 class Limited(Exclusive, WithSemaphore):
     def make(self) -> Any:
         self.function = fencedlock.limited(self.name, 1, client=self.client)(lambda: None)
-        return self.client.Semaphore(self.name, 1)
+        return fencedlock.Semaphore(self.name, 1, client=self.client)
 
 
 class ConditionWait(Way):

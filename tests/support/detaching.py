@@ -9,6 +9,6 @@ import fencedlock
 
 def attached(client: fencedlock.Client, secret: str, name: str, **options: Any) -> fencedlock.Lock:
     """Return a new Lock that has taken over a detached lock."""
-    lock = client.Lock(name, **options)
+    lock = fencedlock.Lock(name, **options, client=client)
     lock.attach(secret)
     return lock

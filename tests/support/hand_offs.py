@@ -23,7 +23,7 @@ def notified_hand_off(client: fencedlock.Client, name: str, waiter: Contender) -
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", LONG_TTL_SECONDS)
-        with client.FairLock(name, ttl=LONG_TTL_SECONDS):
+        with fencedlock.FairLock(name, ttl=LONG_TTL_SECONDS, client=client):
             queue_up(client, name, waiter, ttl=LONG_TTL_SECONDS)
             yield
         assert waiter.answer() is True

@@ -17,7 +17,7 @@ def test_memory_needs_no_thread_and_no_heavy_import() -> None:
     program = """if True:
         import sys, threading, fencedlock.testing
         client = fencedlock.connect("memory://")
-        lock = client.RLock("x")
+        lock = fencedlock.RLock("x", client=client)
         with lock, lock:
             pass
         assert not client._state.scheduler.started and threading.active_count() == 1
@@ -28,7 +28,7 @@ def test_memory_needs_no_thread_and_no_heavy_import() -> None:
 
 def test_a_memory_lock_cannot_be_unpickled_in_another_process(connect: Connect) -> None:
     command = [sys.executable, "-c", "import pickle, sys; pickle.load(sys.stdin.buffer)"]
-    lock = pickle.dumps(connect("memory://").RLock("x"))
+    lock = pickle.dumps(fencedlock.RLock("x", client=connect("memory://")))
     said = subprocess.run(command, input=lock, capture_output=True).stderr
     assert b"can't be passed to another process" in said
 
@@ -39,7 +39,11 @@ def test_a_store_forgets_idle_names_and_nothing_else(
     monkeypatch.setattr(store, "MAX_NAMES", 50, raising=False)
     client = connect("memory://", namespace=name)
     client.raise_floor(fencedlock.FencingToken("raised", 2**52))
-    idle, held, broken = client.Lock("idle"), client.Lock("held"), client.Lock("broken")
+    idle, held, broken = (
+        fencedlock.Lock("idle", client=client),
+        fencedlock.Lock("held", client=client),
+        fencedlock.Lock("broken", client=client),
+    )
     with idle as first:
         pass
     held.acquire()
@@ -47,13 +51,13 @@ def test_a_store_forgets_idle_names_and_nothing_else(
     with pytest.raises(fencedlock.LockLostError), broken:
         client.force_release("broken")
     for number in range(1000):
-        with client.RLock(f"order/{number}"):
+        with fencedlock.RLock(f"order/{number}", client=client):
             pass
     # A name whose token is from the current tick of the clock is not idle yet.
     assert len(list(client._state.backend.lock_names(""))) < 500
     with idle as second:  # The lock object is older than the record that it now uses.
         assert second > first
-        assert not client.Lock("idle").acquire(blocking=False)
-    with broken, held.attaching(secret), client.Lock("raised") as token:
+        assert not fencedlock.Lock("idle", client=client).acquire(blocking=False)
+    with broken, held.attaching(secret), fencedlock.Lock("raised", client=client) as token:
         assert broken.abandoned
         assert int(token) > 2**52

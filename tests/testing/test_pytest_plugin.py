@@ -188,7 +188,7 @@ def test_shared_permits_and_one_of_work_across_workers(suite: Suite) -> None:
 
         @pytest.mark.fencedlock(shared=["db"])
         def test_read(fencedlock_client):
-            with fencedlock_client.Lock("of this worker").within(0):
+            with fencedlock.Lock("of this worker", client=fencedlock_client).within(0):
                 meet("readers", 3)
 
         @pytest.mark.fencedlock("gpu", permits=2)

@@ -21,10 +21,10 @@ def test_lose_calls_on_lost_and_hold_elsewhere_blocks_acquire(
 ) -> None:
     told: list[str] = []
     client = connect(backend.url, on_lost=lambda *_: told.append("on_lost"))
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     with pytest.raises(fencedlock.LockLostError), lock as token:
         with pytest.raises(fencedlock.NotOwnedError):
-            lose(client.Lock(name))
+            lose(fencedlock.Lock(name, client=client))
         lose(name)
     assert told == ["on_lost"]
     with hold_elsewhere(name, client=client) as later:
@@ -37,8 +37,14 @@ def test_lose_calls_on_lost_and_hold_elsewhere_blocks_acquire(
 def test_hold_elsewhere_and_lose_accept_other_lock_types(
     client: fencedlock.Client, name: str
 ) -> None:
-    semaphore, rw = client.Semaphore(f"{name}/s", 2), client.RWLock(f"{name}/rw")
-    election, lock = client.Election(f"{name}/e"), client.RLock(name)
+    semaphore, rw = (
+        fencedlock.Semaphore(f"{name}/s", 2, client=client),
+        fencedlock.RWLock(f"{name}/rw", client=client),
+    )
+    election, lock = (
+        fencedlock.Election(f"{name}/e", client=client),
+        fencedlock.RLock(name, client=client),
+    )
     with hold_elsewhere(semaphore), hold_elsewhere(rw.read), hold_elsewhere(lock), rw.read:
         assert not semaphore.acquire(False)
         assert not lock.acquire(False)

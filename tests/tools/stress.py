@@ -258,7 +258,7 @@ class Worker:
         for logger in ("fencedlock", "asyncio"):
             logging.getLogger(logger).addFilter(self._on_log)
         threading.Thread(target=self._loop.run_forever, name="loop", daemon=True).start()
-        with self._client.RLock(f"first connection/{os.getpid()}"):
+        with fencedlock.RLock(f"first connection/{os.getpid()}", client=self._client):
             self._referee.barrier.wait()
         threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
 

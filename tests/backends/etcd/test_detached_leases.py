@@ -18,7 +18,7 @@ def test_attach_revokes_the_lease_of_the_detached_hold(
     backend: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
     connections: Any = client._state.backend.connections  # type: ignore[attr-defined]
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     lock.acquire()
     for _ in range(3):
         secret = lock.detach(ttl=600)

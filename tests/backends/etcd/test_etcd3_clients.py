@@ -24,11 +24,11 @@ def test_an_etcd3_client_supports_acquire_renewal_and_hand_off(
 ) -> None:
     etcd = ready_client(backend)
     client = connect(etcd, ttl=3)
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     tokens: list[int] = []
 
     def visit() -> None:
-        with client.FairLock(name) as token:
+        with fencedlock.FairLock(name, client=client) as token:
             tokens.append(int(token))
 
     with lock as token, lock:
@@ -52,15 +52,15 @@ def test_an_etcd3_client_behind_a_proxy_is_recognized(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     etcd = ready_client(backend)
-    with connect(weakref.proxy(etcd)).Lock(name):
-        assert connect(backend.url).Lock(name).locked()
+    with fencedlock.Lock(name, client=connect(weakref.proxy(etcd))):
+        assert fencedlock.Lock(name, client=connect(backend.url)).locked()
 
 
 def test_channel_metadata_and_timeout_are_read_on_every_call(
     guarded: EtcdServer, connect: Connect
 ) -> None:
     etcd = ready_client(guarded, user="root", password="sesame", timeout=3)
-    lock = connect(etcd, ttl=9).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(etcd, ttl=9))
     with lock:
         pass
     other = ready_client(guarded, user="root", password="sesame")
@@ -86,7 +86,7 @@ def test_channel_metadata_and_timeout_are_read_on_every_call(
 def test_an_inherited_etcd3_client_is_rejected_after_a_fork(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
-    lock = connect(ready_client(backend)).RLock(name)
+    lock = fencedlock.RLock(name, client=connect(ready_client(backend)))
     with lock:
         pass
     pid = os.fork()
@@ -121,4 +121,4 @@ def test_locks_of_an_etcd3_client_cannot_be_pickled(
     backend: EtcdServer, connect: Connect, name: str
 ) -> None:
     with pytest.raises(TypeError, match="pass a URL"):
-        pickle.dumps(connect(ready_client(backend)).RLock(name))
+        pickle.dumps(fencedlock.RLock(name, client=connect(ready_client(backend))))

@@ -24,9 +24,9 @@ class TestUsers:
         url = f"etcd://root:sesame@{guarded.endpoint}"
         client, waiting = connect(url, ttl=30), connect(url, ttl=30)
         waiter = contender("thread", waiting)
-        lock = client.FairLock("x")
+        lock = fencedlock.FairLock("x", client=client)
         lock.acquire()
-        with waiting.RLock("y"):
+        with fencedlock.RLock("y", client=waiting):
             pass
         clients = [each._state.backend.connections for each in (client, waiting)]  # type: ignore[attr-defined]
         waiter.tell("acquire", "x")
@@ -57,11 +57,11 @@ class TestUsers:
         self, guarded: EtcdServer, connect: Connect
     ) -> None:
         with pytest.raises(fencedlock.BackendMisconfiguredError, match="permission denied"):
-            connect(f"etcd://joe:secret@{guarded.endpoint}").RLock("x").acquire()
+            fencedlock.RLock("x", client=connect(f"etcd://joe:secret@{guarded.endpoint}")).acquire()
         with pytest.raises(
             fencedlock.BackendMisconfiguredError, match=r"etcd://user:password@host"
         ):
-            connect(guarded.url).RLock("x").acquire()
+            fencedlock.RLock("x", client=connect(guarded.url)).acquire()
 
     def test_the_documented_role_has_sufficient_permissions(
         self, guarded: EtcdServer, connect: Connect, contender: NewContender
@@ -73,7 +73,7 @@ class TestUsers:
         guarded.ctl("user", "grant-role", "joe", "locker", user="root:sesame")
         client = connect(f"etcd://joe:secret@{guarded.endpoint}", ttl=3)
         waiter = contender("thread", client)
-        lock = client.FairLock("x")
+        lock = fencedlock.FairLock("x", client=client)
         with lock, lock:
             waiter.tell("acquire", "x")
             eventually(lambda: lock.info().waiters)

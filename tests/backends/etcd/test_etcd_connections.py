@@ -274,11 +274,12 @@ FORK_AT_ONCE = """
 import os, sys, threading
 import fencedlock
 client = fencedlock.connect(sys.argv[1], ttl=5)
-thread = threading.Thread(target=lambda: client.RLock(f"parent {os.getpid()}").acquire(False))
+name = f"parent {os.getpid()}"
+thread = threading.Thread(target=lambda: fencedlock.RLock(name, client=client).acquire(False))
 thread.start()
 child = os.fork()
 if not child:
-    os._exit(0 if client.RLock(f"child {os.getpid()}").acquire(timeout=8) else 1)
+    os._exit(0 if fencedlock.RLock(f"child {os.getpid()}", client=client).acquire(timeout=8) else 1)
 thread.join()
 sys.exit(os.waitpid(child, 0)[1])
 """
@@ -300,7 +301,7 @@ import fencedlock
 from fencedlock._backends.etcd import grpc_process
 client = fencedlock.connect(sys.argv[1], socket_timeout=0.3)
 try:
-    client.RLock("x").acquire(False)
+    fencedlock.RLock("x", client=client).acquire(False)
 except fencedlock.BackendUnavailableError:
     grpc_process.core.before_fork()
     sys.exit(grpc_process._grpc_is_alive())
@@ -337,7 +338,7 @@ def test_forked_children_can_lock_and_release(
     other, waiter = contender("process", client), contender("thread", client)
     held = f"{name}/held"
     assert other.ask("acquire", held)
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         pass
     if parent == "waiting":
         waiter.tell("acquire", held)
@@ -347,18 +348,18 @@ def test_forked_children_can_lock_and_release(
         if pid == 0:
             status = 1
             try:
-                lock = client.FairLock(f"{name}/{number % 2}")
+                lock = fencedlock.FairLock(f"{name}/{number % 2}", client=client)
                 for _ in range(3):
                     with lock as token, lock as nested:
                         status = 0 if token == nested else 2
-                if client.FairLock(held).acquire(False) or client.FairLock(held).acquire(
-                    timeout=0.05
-                ):
+                if fencedlock.FairLock(held, client=client).acquire(False) or fencedlock.FairLock(
+                    held, client=client
+                ).acquire(timeout=0.05):
                     status = 3
             finally:
                 os._exit(status)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-        with client.RLock(name) as token:
+        with fencedlock.RLock(name, client=client) as token:
             assert token
     other.ask("release", held)
     if parent == "waiting":

@@ -73,7 +73,7 @@ def test_a_read_during_an_election_returns_once_there_is_a_leader(
     leader = cluster.leader()
     follower = next(member for member in cluster.members if member is not leader)
     client = connect(follower.url, ttl=600, socket_timeout=60, outage_timeout=60)
-    with client.Lock(name):
+    with fencedlock.Lock(name, client=client):
         leader.kill()
         assert client.inspect(name).locked
 
@@ -142,13 +142,13 @@ def test_without_a_majority_locks_are_lost_and_waiters_raise_in_time(
     cluster: EtcdCluster, connect: Connect
 ) -> None:
     client = connect(cluster.url, ttl=TTL_SECONDS, socket_timeout=0.5, outage_timeout=1)
-    lock = client.FairLock("x")
+    lock = fencedlock.FairLock("x", client=client)
     lock.acquire()
     outcomes: list[BaseException | bool] = []
 
     def wait(timeout: float) -> None:
         try:
-            outcomes.append(client.FairLock("x").acquire(timeout=timeout))
+            outcomes.append(fencedlock.FairLock("x", client=client).acquire(timeout=timeout))
         except fencedlock.FencedLockError as error:
             outcomes.append(error)
 
@@ -171,7 +171,7 @@ def test_without_a_majority_locks_are_lost_and_waiters_raise_in_time(
     assert time.monotonic() - began < 20
     assert [type(outcome).__name__ for outcome in outcomes] == ["BackendUnavailableError"] * 2
     with pytest.raises(fencedlock.BackendUnavailableError):
-        client.RLock("y").acquire(False)
+        fencedlock.RLock("y", client=client).acquire(False)
     leader.thaw()
     others[0].start()
     cluster.leader()

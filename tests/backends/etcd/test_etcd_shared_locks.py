@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock._backends.etcd.acquiring import ClaimRequest
 from fencedlock._backends.etcd.entries import Queue
 from tests.backends.etcd.internals import session_of
@@ -20,7 +21,7 @@ from tests.support.fixture_types import Connect
 def test_a_delayed_reader_gets_a_higher_token_than_an_intervening_writer(
     etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ours, theirs = (connect(etcd_server.url).RWLock(name) for _ in "12")
+    ours, theirs = (fencedlock.RWLock(name, client=connect(etcd_server.url)) for _ in "12")
     send = ClaimRequest._send_join
     written = []
 
@@ -42,8 +43,16 @@ def test_a_slow_client_does_not_starve(
     kind: str, etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow, fast = connect(etcd_server.url), connect(etcd_server.url)
-    ours: Any = slow.Semaphore(name, 100) if kind == "semaphore" else slow.RWLock(name).write
-    theirs: Any = fast.Semaphore(name, 100) if kind == "semaphore" else fast.RWLock(name).read
+    ours: Any = (
+        fencedlock.Semaphore(name, 100, client=slow)
+        if kind == "semaphore"
+        else fencedlock.RWLock(name, client=slow).write
+    )
+    theirs: Any = (
+        fencedlock.Semaphore(name, 100, client=fast)
+        if kind == "semaphore"
+        else fencedlock.RWLock(name, client=fast).read
+    )
     send = ClaimRequest._send
     done = threading.Event()
 

@@ -17,10 +17,10 @@ def test_a_floor_is_never_lowered_on_an_idle_cluster(start: NewEtcd, connect: Co
     client = connect(start().url)
     client.raise_floor(FencingToken("x", 1_000_000))
     client.raise_floor(FencingToken("x", 5_000))
-    with client.RLock("x") as token:
+    with fencedlock.RLock("x", client=client) as token:
         assert int(token) > 1_000_000
     client.raise_floor(token)
-    with client.RLock("x") as later:
+    with fencedlock.RLock("x", client=client) as later:
         assert later > token
 
 
@@ -28,7 +28,7 @@ def test_acquire_raises_if_the_revision_has_decreased(
     start: NewEtcd, connect: Connect, tmp_path: Path
 ) -> None:
     server = start()
-    lock = connect(server.url, outage_timeout=20).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(server.url, outage_timeout=20))
     for _ in range(3):
         with lock:
             pass
@@ -38,7 +38,7 @@ def test_acquire_raises_if_the_revision_has_decreased(
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="--bump-revision"):
         lock.acquire()
     assert server.leftovers("x") <= {":withdrawn"}
-    with connect(server.url).RLock("x") as token:
+    with fencedlock.RLock("x", client=connect(server.url)) as token:
         assert int(token) > 0
 
 
@@ -50,8 +50,8 @@ def test_the_last_token_is_not_reissued_after_etcd_loses_its_data(
     server = start()
     client = connect(server.url, ttl=300, outage_timeout=60)
     for _ in range(3):
-        visit(client.RLock("filler"))
-    held = client.Lock("held")
+        visit(fencedlock.RLock("filler", client=client))
+    held = fencedlock.Lock("held", client=client)
     held.acquire()
     last = int(held.token)
     server.kill()
@@ -60,9 +60,11 @@ def test_the_last_token_is_not_reissued_after_etcd_loses_its_data(
     for _ in range(last - 2):  # An empty etcd has revision 1.
         server.ctl("put", "filler", "")
     locks: dict[str, Any] = {
-        "RLock": client.RLock("x"),
-        "Semaphore": client.Semaphore("x", 2),
-        "MultiLock": fencedlock.MultiLock([client.RLock("x"), client.RLock("y")]),
+        "RLock": fencedlock.RLock("x", client=client),
+        "Semaphore": fencedlock.Semaphore("x", 2, client=client),
+        "MultiLock": fencedlock.MultiLock(
+            [fencedlock.RLock("x", client=client), fencedlock.RLock("y", client=client)]
+        ),
     }
 
     with pytest.raises(fencedlock.BackendMisconfiguredError, match=f"from {last} to {last - 1}:"):

@@ -28,7 +28,7 @@ def test_a_compaction_does_not_delay_waiters(
     backend: EtcdServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
     waiters = [contender("thread", client), contender("process", client)]
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         for waiter in waiters:
             waiter.tell("acquire", name)
         eventually(lambda: len(client.inspect(name).waiters) == 2)
@@ -59,13 +59,14 @@ def test_waiters_reuse_their_queue_keys(
 
     waiting, before = connect(backend.url, ttl=10), places().header.revision
     for _ in range(5):
-        waiter = threading.Thread(target=visit, args=(waiting.FairLock(name),))
-        with client.FairLock(name):
+        waiter = threading.Thread(target=visit, args=(fencedlock.FairLock(name, client=waiting),))
+        with fencedlock.FairLock(name, client=client):
             waiter.start()
             eventually(lambda: client.inspect(name).waiters)
             cancellation = fencedlock.Cancellation()
             leaver = threading.Thread(
-                target=wait_until_cancelled, args=(waiting.FairLock(name), cancellation)
+                target=wait_until_cancelled,
+                args=(fencedlock.FairLock(name, client=waiting), cancellation),
             )
             leaver.start()
             eventually(lambda: len(client.inspect(name).waiters) == 2)
@@ -108,7 +109,10 @@ def test_300_waiters_share_one_stream_two_leases_and_one_connection(
     leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
     before = threading.enumerate()
-    waiters = [threading.Thread(target=visit, args=(crowd.FairLock(each),)) for each in names]
+    waiters = [
+        threading.Thread(target=visit, args=(fencedlock.FairLock(each, client=crowd),))
+        for each in names
+    ]
     for waiter in waiters:
         waiter.start()
     eventually(
@@ -150,15 +154,15 @@ def test_a_new_waiter_does_not_overtake_a_waiter_behind_dead_waiters(
         with lock:
             order.append(label)
 
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         lease_id = add_dead_waiters(backend, name, 3)
         patient = threading.Thread(
-            target=enter, args=("patient", connect(backend.url).FairLock(name))
+            target=enter, args=("patient", fencedlock.FairLock(name, client=connect(backend.url)))
         )
         patient.start()
         eventually(lambda: len(client.inspect(name).waiters) == 4)
     newcomer = threading.Thread(
-        target=enter, args=("newcomer", connect(backend.url).FairLock(name))
+        target=enter, args=("newcomer", fencedlock.FairLock(name, client=connect(backend.url)))
     )
     newcomer.start()
     eventually(lambda: len(client.inspect(name).waiters) == 5)
@@ -172,7 +176,7 @@ def test_non_blocking_acquire_fails_until_the_dead_waiters_lease_ends(
     backend: EtcdServer, client: fencedlock.Client, name: str
 ) -> None:
     lease_id = add_dead_waiters(backend, name, 2)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     assert lock.acquire(blocking=False) is False
     assert not lock.locked()
     backend.ctl("lease", "revoke", f"{lease_id:x}")

@@ -50,9 +50,11 @@ def test_etcdctl_excludes_our_lock(
     waiter = contender("thread", client)
     with etcdctl_lock(backend, name, tmp_path) as has_lock:
         eventually(has_lock)
-        assert client.RLock(name).acquire(blocking=False) is False
+        assert fencedlock.RLock(name, client=client).acquire(blocking=False) is False
         queue_up(client, name, waiter)
-        assert client.RLock(name).acquire(timeout=1) is False  # long enough for a poll
+        assert (
+            fencedlock.RLock(name, client=client).acquire(timeout=1) is False
+        )  # long enough for a poll
         assert not waiter.answered()
         info = client.inspect(name)
         assert (info.locked, info.owner) == (True, "foreign")
@@ -70,7 +72,7 @@ def test_our_lock_excludes_etcdctl(
     name: str,
     tmp_path: Path,
 ) -> None:
-    lock, later = client.RLock(name), contender("thread", client)
+    lock, later = fencedlock.RLock(name, client=client), contender("thread", client)
     lock.acquire()
     with etcdctl_lock(backend, name, tmp_path) as has_lock:
         (waiter,) = eventually(lambda: client.inspect(name).waiters)

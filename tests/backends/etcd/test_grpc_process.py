@@ -93,9 +93,9 @@ except KeyboardInterrupt:
 FORK = """
 child = os.fork()
 if not child:
-    os._exit(0 if client.RLock("child").acquire(timeout=20) else 1)
+    os._exit(0 if fencedlock.RLock("child", client=client).acquire(timeout=20) else 1)
 assert os.waitpid(child, 0)[1] == 0
-assert client.RLock("parent").acquire(timeout=20)
+assert fencedlock.RLock("parent", client=client).acquire(timeout=20)
 """
 
 OTHER_USES_OF_GRPC = {
@@ -120,7 +120,7 @@ client.ping()
 grpc_process.core.before_fork()
 assert grpc_process._grpc_is_alive()
 grpc_process.core.after_fork_in_parent()
-assert client.RLock("parent").acquire(timeout=20)
+assert fencedlock.RLock("parent", client=client).acquire(timeout=20)
 """
 
 CLOSED_CHANNEL = """
@@ -136,7 +136,7 @@ assert not grpc_process._is_used_by_other_code()
 CONNECT_TO_A_SILENT_SERVER = """
 other = fencedlock.connect(sys.argv[3], socket_timeout=0.1)
 try:
-    other.RLock("x").acquire(False)
+    fencedlock.RLock("x", client=other).acquire(False)
 except fencedlock.BackendUnavailableError:
     pass
 grpc_process.core._shutdown_seconds = 1
@@ -153,8 +153,8 @@ from tests.support.etcd_proxy import EtcdProxy
 
 gc.disable()
 proxy = EtcdProxy(sys.argv[1])
-with fencedlock.connect(proxy.url) as client, client.RLock("closed proxy"):
-    assert not client.Lock("closed proxy").acquire(timeout=0.1)
+with fencedlock.connect(proxy.url) as client, fencedlock.RLock("closed proxy", client=client):
+    assert not fencedlock.Lock("closed proxy", client=client).acquire(timeout=0.1)
 proxy.close()
 give_up_at = time.monotonic() + 20
 while grpc_process._grpc_is_alive():

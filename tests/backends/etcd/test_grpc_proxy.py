@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock._backends.etcd.waiter_leases import JOIN_SECONDS, RECENT_SECONDS
 from fencedlock._platform.clock import now_seconds
 from tests.backends.etcd.internals import session_of
@@ -39,7 +40,7 @@ def test_locks_are_renewed_and_handed_off(
 ) -> None:
     with connect(proxy_url) as client, connect(proxy_url) as remote:
         other = contender("thread", remote)
-        for lock in (client.FairLock(f"{name}/{number}") for number in range(2)):
+        for lock in (fencedlock.FairLock(f"{name}/{number}", client=client) for number in range(2)):
             with lock:
                 lock.renew()
                 queue_up(client, lock.name, other)
@@ -65,8 +66,8 @@ def test_a_waiter_leaves_the_renewal_of_its_lease_to_the_background(
     def wait_until_renewed() -> None:
         renewing_threads.clear()
         with ThreadPoolExecutor(1) as thread:
-            with client.FairLock(name):
-                waiter = thread.submit(visit, remote.FairLock(name))
+            with fencedlock.FairLock(name, client=client):
+                waiter = thread.submit(visit, fencedlock.FairLock(name, client=remote))
                 eventually(lambda: renewing_threads and session.connections._proxies)
                 eventually(lambda: session.inbox.is_open)
             waiter.result(60)

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import fencedlock
 from fencedlock import BackendError
 from fencedlock._backends.etcd.entries import EntryValue, Expiry, read_value
 from fencedlock._backends.etcd.keys import (
@@ -117,5 +118,5 @@ def test_listing_locks_ignores_foreign_keys(etcd_server: EtcdServer, connect: Co
     client = connect(etcd_server.url, namespace="foreign")
     for key in ("/mark", "/queue/1", "a/mark", "b/queue/1"):
         etcd_server.ctl("put", f"foreign/locks/{key}", "nonsense")
-    with client.RLock("x"):
+    with fencedlock.RLock("x", client=client):
         assert [info.name for info in client.locks()] == ["x"]

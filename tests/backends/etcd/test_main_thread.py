@@ -87,10 +87,10 @@ def test_the_main_thread_runs_no_code_of_grpc(
     gc.disable()  # A collection would finalize the channels of earlier tests.
     sys.setprofile(record)
     try:
-        with holder.RLock(name) as token:
-            holder.RLock(name).renew()
+        with fencedlock.RLock(name, client=holder) as token:
+            fencedlock.RLock(name, client=holder).renew()
             EtcdFence(holder).transaction(token, put={name: "value"})
-            assert not holder.Lock(name).acquire(timeout=0.1)
+            assert not fencedlock.Lock(name, client=holder).acquire(timeout=0.1)
             assert listener.inspect(name).locked
         listener._state.listen(60)
         listener.close()
@@ -164,7 +164,7 @@ class Cycle:
         threads.append(threading.current_thread().name)
 
 threads = []
-lock = fencedlock.connect(sys.argv[1]).Lock(sys.argv[2])
+lock = fencedlock.Lock(sys.argv[2], client=fencedlock.connect(sys.argv[1]))
 while len(threads) < 4000:
     with lock:
         for _ in range(10):

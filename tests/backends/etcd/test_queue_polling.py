@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock._backends.etcd.connections import TXN, Connections
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer
@@ -32,8 +33,10 @@ def test_polls_keep_the_workaround_for_etcd_issue_14110(
 
     monkeypatch.setattr(Connections, "call", record)
     with ThreadPoolExecutor() as threads:
-        with connect(etcd_server.url).FairLock(name):
-            waiter = threads.submit(visit, connect(etcd_server.url).FairLock(name))
+        with fencedlock.FairLock(name, client=connect(etcd_server.url)):
+            waiter = threads.submit(
+                visit, fencedlock.FairLock(name, client=connect(etcd_server.url))
+            )
             eventually(lambda: polls)
         waiter.result(60)
     assert not only_reads(polls[0].failure)

@@ -36,7 +36,7 @@ def names(database: Database) -> set[str]:
 
 def exercise(client: fencedlock.Client, contender: NewContender, name: str = "x") -> None:
     """Use each of the server's operations, and check the results."""
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     waiter = contender("thread", client)
     with lock as first:
         lock.renew(60)

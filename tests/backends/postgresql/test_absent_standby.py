@@ -50,16 +50,19 @@ def test_a_commit_whose_standby_wait_is_aborted_is_not_a_success(
     """A retry finds its change already committed locally, but must still wait for the standby."""
     server = start(client_min_messages=messages)
     client = connect(server.url, ttl=3600, socket_timeout=1, outage_timeout=0.5)
-    locks = {name: client.Lock(name) for name in ("renew", "detach", "attach", "keep", "release")}
-    sender = connect(server.url, **PATIENT).Lock("attach")
+    locks = {
+        name: fencedlock.Lock(name, client=client)
+        for name in ("renew", "detach", "attach", "keep", "release")
+    }
+    sender = fencedlock.Lock("attach", client=connect(server.url, **PATIENT))
     sender.acquire()
     secret = sender.detach()
     for name in ("renew", "detach", "keep", "release"):
         assert locks[name].acquire(timeout=60)
     require_standby(server)
     failing: list[Callable[[], object]] = [
-        partial(client.Lock("free").acquire, blocking=False),
-        partial(client.Lock("retried").acquire, timeout=0.5),
+        partial(fencedlock.Lock("free", client=client).acquire, blocking=False),
+        partial(fencedlock.Lock("retried", client=client).acquire, timeout=0.5),
         locks["renew"].renew,
         locks["detach"].detach,
         partial(locks["attach"].attach, secret),
@@ -93,7 +96,7 @@ def test_a_request_that_times_out_is_cancelled_on_the_server(
 
     def try_to_lock(number: int) -> None:
         with pytest.raises(fencedlock.BackendUnavailableError):
-            client.Lock(f"orders/{number}").acquire(blocking=False)
+            fencedlock.Lock(f"orders/{number}", client=client).acquire(blocking=False)
 
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(try_to_lock, range(9)))
@@ -106,7 +109,7 @@ def test_a_request_that_times_out_is_cancelled_on_the_server(
 GIVE_UP = """
 import sys, threading, fencedlock
 
-lock = fencedlock.connect(sys.argv[1], socket_timeout=60, ttl=3600).Lock("x")
+lock = fencedlock.Lock("x", client=fencedlock.connect(sys.argv[1], socket_timeout=60, ttl=3600))
 if sys.argv[2] == "timeout":
     try:
         lock.acquire(timeout=0.5)
@@ -174,7 +177,7 @@ def test_a_commit_that_waits_for_the_standby_does_not_block_notify(
     """A transaction that notifies holds a server-wide lock until it has committed."""
     server = start()
     client = connect(server.url, **PATIENT)
-    lock = client.Lock("x")
+    lock = fencedlock.Lock("x", client=client)
     lock.acquire()
     waiter = contender("thread", connect(server.url, **PATIENT))
     queue_up(client, "x", waiter)

@@ -36,7 +36,7 @@ def test_a_blocked_lock_does_not_stop_renewal_or_release_of_others(
     block: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=6)
-    locks = {name: client.Lock(name) for name in "abc"}
+    locks = {name: fencedlock.Lock(name, client=client) for name in "abc"}
     for lock in locks.values():
         lock.acquire()
     with database.connect(autocommit=False) as blocker:
@@ -61,7 +61,7 @@ def test_the_waiters_of_a_locked_row_occupy_no_connection(
     database: Database, connect: Connect, contender: NewContender, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = connect(database.url(), ttl=3600, socket_timeout=600)
-    visit(client.RLock("b"))
+    visit(fencedlock.RLock("b", client=client))
     database.sql("UPDATE fencedlock.sweeps SET due_us = 0")
     waiters = [contender("thread", client) for _ in range(5)]
     with database.connect(autocommit=False) as blocker:
@@ -72,11 +72,11 @@ def test_the_waiters_of_a_locked_row_occupy_no_connection(
 
         def message() -> str:
             with pytest.raises(fencedlock.BackendUnavailableError) as caught:
-                client.RLock("b").acquire(blocking=False)
+                fencedlock.RLock("b", client=client).acquire(blocking=False)
             return str(caught.value)
 
         eventually(lambda: f"PostgreSQL backend {blocker.info.backend_pid}" in message())
-        assert visit(client.RLock("a"))
+        assert visit(fencedlock.RLock("a", client=client))
         assert "unavailable" not in caplog.text
     eventually(lambda: any(waiter.answered() for waiter in waiters))
 
@@ -87,10 +87,10 @@ def test_a_call_on_a_locked_row_raises_backend_unavailable(
 ) -> None:
     """A slow commit can block a call too, so the error must be one that callers retry."""
     client = connect(database.url(), ttl=3600, socket_timeout=0.5, outage_timeout=0.2)
-    sender = connect(database.url(), ttl=3600).Lock("b")
+    sender = fencedlock.Lock("b", client=connect(database.url(), ttl=3600))
     sender.acquire()
     secret = sender.detach()
-    lock = client.Lock("b")
+    lock = fencedlock.Lock("b", client=client)
     eventually(lambda: reaches(client))
     with database.connect(autocommit=False) as blocker:
 
@@ -113,7 +113,7 @@ def test_a_call_on_a_locked_row_raises_backend_unavailable(
 def blocked(database: Database, client: fencedlock.Client, how: str, **login: str) -> Iterator[Any]:
     """Leave the lock "b" free, but blocked by the open transaction of the connection."""
     with database.connect(autocommit=False, application_name="shop", **login) as db:
-        with client.RLock("b") as token:
+        with fencedlock.RLock("b", client=client) as token:
             if how == "check":
                 PostgreSQLLockFence(client).check(db, token)
         if how != "check":
@@ -127,7 +127,7 @@ def test_inspect_and_the_cli_report_a_blocker_and_break_terminates_it(
 ) -> None:
     client = connect(database.url())
     url = ["--url", database.url()]
-    visit(client.RLock("a"))
+    visit(fencedlock.RLock("a", client=client))
     with blocked(database, client, how) as db:
         pid = db.info.backend_pid
         (blocker,) = client.inspect("b").blockers
@@ -144,19 +144,19 @@ def test_inspect_and_the_cli_report_a_blocker_and_break_terminates_it(
         assert client.inspect("b").blockers
         assert main(["break", "b", "--yes", *url]) == 0
         assert f"ended the transaction of PostgreSQL backend {pid}" in capfd.readouterr().out
-        assert visit(client.RLock("b"))
+        assert visit(fencedlock.RLock("b", client=client))
 
 
 def test_a_timeout_names_the_blocker(database: Database, connect: Connect) -> None:
     client = connect(database.url())
     with database.connect(autocommit=False) as db:
-        with client.RLock("b") as token:
+        with fencedlock.RLock("b", client=client) as token:
             # Bypass the fence, which would let this thread acquire the lock again.
             db.execute("SELECT fencedlock.check_v1('fencedlock/b', %s)", [int(token)])
 
         def message() -> str:
             with pytest.raises(fencedlock.AcquireTimeoutError) as caught:
-                client.RLock("b").within(0.01).__enter__()
+                fencedlock.RLock("b", client=client).within(0.01).__enter__()
             return str(caught.value)
 
         # The details are left out if the server is slow to give them.
@@ -168,7 +168,7 @@ def test_force_release_of_a_held_lock_terminates_its_blocker(
     how: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=3600)
-    lock = client.Lock("b")
+    lock = fencedlock.Lock("b", client=client)
     lock.acquire()
     token = lock.token
     lock.detach()
@@ -249,7 +249,7 @@ def test_a_waiter_terminates_a_transaction_that_froze_mid_query(
         try:
             assert holder.stdout is not None
             assert holder.stdout.readline()
-            lock = connect(database.url()).Lock("b")
+            lock = fencedlock.Lock("b", client=connect(database.url()))
             with lock.within(30):
                 assert lock.abandoned
         finally:
@@ -264,7 +264,7 @@ def test_a_waiter_does_not_terminate_other_long_queries(
 ) -> None:
     client = connect(database.url(), ttl=3600)
     database.sql("CREATE TABLE data (number int)")
-    lock = client.Lock("b")
+    lock = fencedlock.Lock("b", client=client)
     lock.acquire()
     with database.connect() as db, database.connect() as admin:
         db.execute("BEGIN")
@@ -285,7 +285,10 @@ def test_a_waiter_does_not_terminate_other_long_queries(
 def test_acquire_terminates_an_idle_transaction_after_its_hold_ends(
     hold: str, database: Database, connect: Connect
 ) -> None:
-    lock, other = connect(database.url(), ttl=600).Lock("b"), connect(database.url(), ttl=0.1)
+    lock, other = (
+        fencedlock.Lock("b", client=connect(database.url(), ttl=600)),
+        connect(database.url(), ttl=0.1),
+    )
     lock.acquire()
     with database.connect(autocommit=False) as db:
         db.execute("SELECT fencedlock.check_v1('fencedlock/b', %s)", [int(lock.token)])
@@ -298,7 +301,7 @@ def test_acquire_terminates_an_idle_transaction_after_its_hold_ends(
                 "UPDATE fencedlock.locks SET claim = NULL, lease_us = 100000, "
                 "until_us = fencedlock.now_v1() + 600000000"  # so that it stays recent
             )
-            assert not connect(database.url()).Lock("b").acquire(timeout=0.2)
+            assert not fencedlock.Lock("b", client=connect(database.url())).acquire(timeout=0.2)
         database.sql(f"UPDATE fencedlock.locks SET claim = {claim}, until_us = 0, lease_us = 1")
         attempt = (
             "SELECT fencedlock.acquire_v1('fencedlock/b', NULL, 'next', 'h', 'try', NULL, 100000, "
@@ -329,7 +332,7 @@ def test_idle_timeout_is_one_ttl_only_if_waiters_may_lack_privileges(
             assert db.execute(show).fetchall() == [("0",)]
         return str(found)
 
-    with client.Lock("b") as token:
+    with fencedlock.Lock("b", client=client) as token:
         database.sql(GRANTS.format(role=application))
         assert limit(token) == generous
         database.sql(GRANTS.format(role=neighbour))
@@ -349,7 +352,11 @@ def test_an_idle_in_transaction_timeout_error_suggests_a_longer_ttl(
     database.sql(GRANTS.format(role="PUBLIC"))
 
     def work() -> None:
-        with client.Lock("b") as token, database.connect(user=application) as db, db.transaction():
+        with (
+            fencedlock.Lock("b", client=client) as token,
+            database.connect(user=application) as db,
+            db.transaction(),
+        ):
             database.sql("UPDATE fencedlock.locks SET lease_us = 100000")
             PostgreSQLLockFence(client).check(db, token)
             eventually(lambda: not client.inspect("b").blockers)

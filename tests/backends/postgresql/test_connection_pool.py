@@ -72,7 +72,7 @@ def test_slow_requests_leave_one_connection_for_renewals(
     with ThreadPoolExecutor(6) as threads, closing(database.server.proxy()) as link:
         url = link.url.replace("/postgres?", f"/{database.name}?")
         client = connect(f"{url}&{urlencode(options)}", ttl=3600, socket_timeout=60)
-        lock = client.Lock("x")
+        lock = fencedlock.Lock("x", client=client)
         lock.acquire()
         link.rule = lambda request: HOLD if b"inspect_v1" in request else None
         for _ in range(6):
@@ -128,7 +128,7 @@ def test_a_pause_before_a_request_is_sent_does_not_count_against_the_server(
         client.ping()
         link.round_trip_seconds = 0.3
         monkeypatch.setattr(Connection, "is_alive", is_alive_after_a_pause)
-        lock = client.Lock(name)
+        lock = fencedlock.Lock(name, client=client)
         assert lock.acquire(timeout=timeout_seconds)
         assert not pauses
         lock.release()
@@ -139,7 +139,7 @@ def test_a_renewal_does_not_wait_for_a_handshake_that_hangs(
 ) -> None:
     with closing(postgresql.proxy()) as link:
         client = connect(f"{link.url}&connect_timeout=600", ttl=3600, socket_timeout=20)
-        lock = client.Lock("handshake")
+        lock = fencedlock.Lock("handshake", client=client)
         lock.acquire()
         link.rule = lambda request: HOLD if b"database\0" in request and not link.held else None
         while not link.held:
@@ -181,7 +181,7 @@ def test_a_signal_handler_that_renews_unblocks_other_threads(
 
     client = connect(postgresql.url, ttl=3600)
     pool = pool_of(client)
-    lock = client.Lock(name)
+    lock = fencedlock.Lock(name, client=client)
     with lock, ThreadPoolExecutor(1) as thread:
         slow = Loan(3600)
         pool.take(slow)
@@ -349,7 +349,7 @@ def test_waiters_poll_if_max_connections_is_two(
     holder = connect(database.url(application_name="holder"))
     client = connect(database.url(), max_connections=2)
     waiter = contender("thread", client)
-    with holder.FairLock("x"):
+    with fencedlock.FairLock("x", client=holder):
         queue_up(holder, "x", waiter)
         assert database.notified_waiters() == [False]
         assert not database.listeners()

@@ -30,7 +30,7 @@ def test_a_crash_loses_no_grant_renewal_or_release(
     server = start(synchronous_commit=synchronous_commit, **QUIET)
     client = connect(server.url, ttl=3600)
     client.ping()
-    lock = client.RLock("x")
+    lock = fencedlock.RLock("x", client=client)
     server.stop_background_writes()
     lock.acquire()
     crash(server)
@@ -53,9 +53,9 @@ def test_a_hand_off_uses_the_durable_setting_of_the_waiter(
     link = server.proxy()
     # A renewal would make the grant durable as well.
     link.rule = lambda request: HOLD if link.is_call(request, "renew") else None
-    lock = connect(link.url, ttl=3600).Lock("x")
+    lock = fencedlock.Lock("x", client=connect(link.url, ttl=3600))
     with ThreadPoolExecutor(1) as threads, closing(link):
-        with holder.FairLock("x"):
+        with fencedlock.FairLock("x", client=holder):
             taken = threads.submit(lock.acquire)
             eventually(lambda: server.sql("SELECT 1 FROM fencedlock.waiters WHERE bell > 0"))
             server.stop_background_writes()
@@ -73,7 +73,7 @@ def test_a_release_that_wakes_a_waiter_survives_a_crash(
     server = start(**QUIET)
     holder = connect(server.url, ttl=3600)
     waiter = contender("process", holder)
-    with holder.FairLock("x"):
+    with fencedlock.FairLock("x", client=holder):
         queue_up(holder, "x", waiter)
         waiter.freeze()  # Its grant would make the release durable as well.
         server.stop_background_writes()
@@ -91,16 +91,16 @@ def test_without_durability_no_token_repeats_after_the_clock_was_ahead(
     url = database.url(durable="false", ttl="3600")
     connect(url).ping()
     database.set_clock(86400)
-    visit(connect(url).RLock("x"))
+    visit(fencedlock.RLock("x", client=connect(url)))
     database.set_clock(0)
     for _ in range(grants_since):
-        visit(connect(url).RLock("x"))
+        visit(fencedlock.RLock("x", client=connect(url)))
     server.stop_background_writes()
-    forgotten = visit(connect(url).RLock("x"))
+    forgotten = visit(fencedlock.RLock("x", client=connect(url)))
     crash(server)
     client = connect(url)
     client.force_release("x")  # The crash may have lost only the release.
-    assert visit(client.RLock("x")) > forgotten
+    assert visit(fencedlock.RLock("x", client=client)) > forgotten
 
 
 def test_without_durability_a_crash_can_lose_a_grant_but_tokens_still_rise(
@@ -108,13 +108,13 @@ def test_without_durability_a_crash_can_lose_a_grant_but_tokens_still_rise(
 ) -> None:
     server = start(**QUIET)
     url = f"{server.url}?durable=false&ttl=3600"
-    lock = connect(url).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(url))
     visit(lock)
     server.stop_background_writes()
     lock.acquire()
     forgotten = lock.token
     crash(server)
-    other = connect(url).RLock("x")
+    other = fencedlock.RLock("x", client=connect(url))
     assert other.acquire(blocking=False)
     assert other.token > forgotten
     with pytest.raises(fencedlock.LockLostError):
@@ -131,21 +131,21 @@ def test_a_standby_is_refused_and_skipped(
     primary = start()
     standby = primary.standby()
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="connect to the primary"):
-        connect(standby.url, outage_timeout=3600).RLock("x").acquire()
-    assert visit(connect(url_of(standby, primary)).RLock("x"))
+        fencedlock.RLock("x", client=connect(standby.url, outage_timeout=3600)).acquire()
+    assert visit(fencedlock.RLock("x", client=connect(url_of(standby, primary))))
     with monkeypatch.context() as patch:
         patch.setenv("PGHOST", "127.0.0.1,127.0.0.1")
         patch.setenv("PGPORT", f"{standby.port},{primary.port}")
-        assert visit(connect("postgresql://postgres@/postgres").RLock("x"))
+        assert visit(fencedlock.RLock("x", client=connect("postgresql://postgres@/postgres")))
     primary.kill()
     with pytest.raises(fencedlock.BackendUnavailableError, match="no host is a primary"):
-        connect(url_of(standby, primary)).RLock("x").acquire(timeout=0.5)
+        fencedlock.RLock("x", client=connect(url_of(standby, primary))).acquire(timeout=0.5)
 
 
 def test_a_read_only_database_is_refused(database: Database, connect: Connect) -> None:
     database.set("default_transaction_read_only = on")
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="read-only"):
-        connect(database.url(), outage_timeout=3600).RLock("x").acquire()
+        fencedlock.RLock("x", client=connect(database.url(), outage_timeout=3600)).acquire()
 
 
 def test_a_synchronous_standby_takes_over_with_the_holder_and_its_waiter(
@@ -157,7 +157,7 @@ def test_a_synchronous_standby_takes_over_with_the_holder_and_its_waiter(
     eventually(lambda: primary.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"))
     client = connect(url_of(primary, standby), ttl=3600)
     waiter = contender("thread", connect(url_of(primary, standby), ttl=3600))
-    lock = client.FairLock("x")
+    lock = fencedlock.FairLock("x", client=client)
     with lock as token:
         queue_up(client, "x", waiter)
         primary.kill()
@@ -179,8 +179,8 @@ def test_a_grant_is_not_reported_before_the_synchronous_standby_has_it(
     client = connect(server.url, socket_timeout=0.3, ttl=3600)
     eventually(lambda: reaches(client))  # Opening a connection must not use up the timeout.
     with pytest.raises(fencedlock.BackendUnavailableError):
-        client.RLock("x").acquire(timeout=1)
-    assert visit(connect(f"{server.url}?durable=false").RLock("y"))
+        fencedlock.RLock("x", client=client).acquire(timeout=1)
+    assert visit(fencedlock.RLock("y", client=connect(f"{server.url}?durable=false")))
     server.sql("ALTER SYSTEM RESET synchronous_standby_names")
     server.sql("SELECT pg_reload_conf()")
     eventually(lambda: patient.inspect("x").issued and is_free(patient, "x"))
@@ -190,15 +190,15 @@ def test_a_lagging_standby_loses_a_grant_but_tokens_still_rise(
     start: NewPostgreSQL, connect: Connect
 ) -> None:
     primary = start()
-    visit(connect(primary.url).RLock("x"))
+    visit(fencedlock.RLock("x", client=connect(primary.url)))
     standby = primary.standby()
     standby.kill()
-    lock = connect(url_of(primary, standby), ttl=3600).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(url_of(primary, standby), ttl=3600))
     lock.acquire()
     forgotten = lock.token
     primary.kill()
     standby.start().promote()
-    assert visit(connect(url_of(primary, standby)).RLock("x")) > forgotten
+    assert visit(fencedlock.RLock("x", client=connect(url_of(primary, standby)))) > forgotten
     with pytest.raises(fencedlock.LockLostError):
         lock.release()
 
@@ -213,11 +213,11 @@ def test_nothing_stays_held_after_an_outage(
     server = start()
     connect(server.url).ping()
     client = connect(server.url, socket_timeout=0.3, ttl=3600)
-    held = client.RLock("held")
+    held = fencedlock.RLock("held", client=client)
     held.acquire()
     getattr(server, outage)()
     with pytest.raises(fencedlock.BackendUnavailableError, match=str(server.port)):
-        client.RLock("wanted").acquire(timeout=0.1)
+        fencedlock.RLock("wanted", client=client).acquire(timeout=0.1)
     held.release()
     if outage == "kill":
         server.start()
@@ -236,7 +236,7 @@ def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
     step_seconds: int, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url())
-    dead = client.Lock("x")
+    dead = fencedlock.Lock("x", client=client)
     dead.acquire()
     before = dead.token
     dead.detach(ttl=1)
@@ -244,6 +244,6 @@ def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
     (now_us,) = database.sql("SELECT fencedlock.now_v1()")
     assert abs((now_us - int(before)) / 1e6 - step_seconds) < 600
     for each in (connect(database.url()), client):
-        with each.RLock("x").within(60) as token:
+        with fencedlock.RLock("x", client=each).within(60) as token:
             assert token > before
             before = token

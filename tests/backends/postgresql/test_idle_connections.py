@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from tests.backends.postgresql.databases import Database
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import eventually, queue_up
@@ -49,7 +50,7 @@ def test_an_idle_client_disconnects_and_its_next_waiter_is_notified(
     waiter = contender(kind, connect(database.url(), ttl=3600))
     for _ in range(2):
         set_idle(3600)
-        with holder.FairLock("x"):
+        with fencedlock.FairLock("x", client=holder):
             queue_up(holder, "x", waiter)
             eventually(lambda: database.notified_waiters() == [True])
         assert waiter.answer()
@@ -62,7 +63,7 @@ def test_an_idle_client_disconnects_and_its_next_waiter_is_notified(
 def test_a_holder_keeps_one_connection_to_notice_a_restart(
     database: Database, connect: Connect
 ) -> None:
-    lock = connect(database.url(), ttl=3600).Lock("x")
+    lock = fencedlock.Lock("x", client=connect(database.url(), ttl=3600))
     other = connect(database.url(application_name="other"))
     lock.acquire()
     other.ping()
@@ -91,7 +92,7 @@ def test_a_waiter_that_joins_while_the_listener_closes_is_notified(
     """The request refers to a listener connection that closes before the waiter sleeps."""
     set_idle(3600)
     holder = connect(database.url(application_name="holder"), ttl=3600)
-    lock = holder.FairLock("x")
+    lock = fencedlock.FairLock("x", client=holder)
     lock.acquire()
     with closing(database.server.proxy()) as link:
         url = link.url.replace("/postgres?", f"/{database.name}?")

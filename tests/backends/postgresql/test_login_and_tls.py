@@ -80,7 +80,7 @@ def test_a_client_connects_by_unix_socket_or_a_list_of_hosts(
     postgresql: PostgreSQLLockServer, connect: Connect, name: str
 ) -> None:
     folder = str(postgresql.socket_folder)
-    with connect(postgresql.url).RLock(name):
+    with fencedlock.RLock(name, client=connect(postgresql.url)):
         for rest in (
             f"{quote(folder, safe='')}:{postgresql.port}/postgres",
             f"/postgres?host={folder}&port={postgresql.port}",
@@ -122,7 +122,7 @@ def test_a_password_can_come_from_the_url_the_environment_or_a_file(
         variables = {"PGSERVICEFILE": str(file)}
     for variable, value in variables.items():
         monkeypatch.setenv(variable, value)
-    assert visit(connect(url).RLock("x"))
+    assert visit(fencedlock.RLock("x", client=connect(url)))
 
 
 @pytest.mark.slow
@@ -150,7 +150,7 @@ def test_tls_works_and_wrong_tls_options_are_reported(
     client = connect(url.replace("127.0.0.1", "localhost"))
     name = "'" * 4096  # The request needs several TLS records.
     waiter = contender("thread", client)
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         queue_up(client, name, waiter)
         assert server.sql("SELECT bell > 0 FROM fencedlock.waiters") == [(True,)]
     assert waiter.answer()
@@ -172,7 +172,9 @@ def test_a_missing_socket_is_reported_as_a_wrong_address(assert_told: AssertTold
 @pytest.mark.parametrize("host", ["a.invalid", "a..b"])
 def test_an_unknown_host_is_reported_as_a_wrong_address(host: str, connect: Connect) -> None:
     with pytest.raises(fencedlock.BackendError, match="check the address"):
-        connect(f"postgresql://{host}/db", outage_timeout=FOR_EVER).RLock("x").acquire()
+        fencedlock.RLock(
+            "x", client=connect(f"postgresql://{host}/db", outage_timeout=FOR_EVER)
+        ).acquire()
 
 
 @pytest.mark.parametrize("sslmode", ["prefer", "disable"])
@@ -189,7 +191,7 @@ def test_a_redis_or_etcd_server_is_reported_as_a_wrong_address(
     for address in (f"127.0.0.1:{server.port}", etcd_server.endpoint):
         client = connect(f"postgresql://{address}/db", socket_timeout=0.2, outage_timeout=0.3)
         with pytest.raises(fencedlock.BackendUnavailableError, match="check the address"):
-            client.RLock("x").acquire()
+            fencedlock.RLock("x", client=client).acquire()
 
 
 @pytest.mark.slow
@@ -205,7 +207,7 @@ def test_a_redis_or_etcd_url_that_points_at_postgresql_is_reported(
 ) -> None:
     client = connect(f"{scheme}://127.0.0.1:{postgresql.port}", outage_timeout=FOR_EVER)
     with pytest.raises(fencedlock.BackendError, match=words):
-        client.RLock("x").acquire()
+        fencedlock.RLock("x", client=client).acquire()
 
 
 @pytest.mark.slow
@@ -265,7 +267,7 @@ def test_a_wrong_listen_url_is_logged_without_its_password(
     url = f"{guarded.url}?listen_url={listen_url}"
     client = connect(url)
     waiter = contender("thread", client)
-    with client.FairLock(fault):
+    with fencedlock.FairLock(fault, client=client):
         queue_up(client, fault, waiter)
     assert waiter.answer()
     (warning,) = eventually(lambda: warnings_in(caplog))

@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+import fencedlock
 from tests.backends.postgresql.databases import (
     NewPostgreSQL,
     require_standby,
@@ -35,7 +36,7 @@ def test_holders_waiters_and_new_clients_follow_a_failover(
     url = f"{url_of(primary, standby)}?{NEVER}&ttl=3600"
     holder = connect(url, socket_timeout=2)
     waiter = contender("thread", connect(url, socket_timeout=2))
-    lock = holder.FairLock("x")
+    lock = fencedlock.FairLock("x", client=holder)
     with lock as token:
         queue_up(holder, "x", waiter)
         if old_primary == "killed":
@@ -47,7 +48,7 @@ def test_holders_waiters_and_new_clients_follow_a_failover(
         # A waiter's own requests succeed on an old primary that is alive.
         listens = "SELECT 1 FROM fencedlock.waiters WHERE fencedlock.is_listening_v1(bell)"
         eventually(lambda: standby.sql(listens))
-        newcomer = connect(url, socket_timeout=60).RLock("y")
+        newcomer = fencedlock.RLock("y", client=connect(url, socket_timeout=60))
         assert newcomer.acquire(blocking=False)
         newcomer.release()
     assert waiter.answer()
@@ -64,10 +65,10 @@ def test_attach_finds_a_lock_detached_on_the_new_primary(
     connect(primary.url).ping()
     eventually(lambda: reaches(client))
     standby.promote()
-    sender = connect(standby.url).Lock("x", ttl=3600)
+    sender = fencedlock.Lock("x", ttl=3600, client=connect(standby.url))
     sender.acquire()
     token = sender.token
-    with client.Lock("x").attaching(sender.detach()) as attached:
+    with fencedlock.Lock("x", client=client).attaching(sender.detach()) as attached:
         assert attached == token
 
 
@@ -102,7 +103,7 @@ def test_a_slow_new_primary_is_preferred_to_a_running_old_primary(
         link.reply_rule = lambda _reply: time.sleep(0.15)
         url = link.url.replace("@", f"@127.0.0.1:{primary.port},")
         with connect(url, socket_timeout=20, ttl=3600) as client:
-            assert visit(client.RLock("x"))
+            assert visit(fencedlock.RLock("x", client=client))
     assert not primary.sql("SELECT 1 FROM fencedlock.locks")
     assert not waiting_commits(primary)
 
@@ -114,7 +115,7 @@ def test_unresponsive_hosts_are_skipped(
         silent = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
         hosts = "".join(f"127.0.0.1:{each.getsockname()[1]}," for each in silent)
         url = postgresql.url.replace("@", f"@{hosts}")
-        assert visit(connect(f"{url}?{NEVER}", outage_timeout=20).RLock(name))
+        assert visit(fencedlock.RLock(name, client=connect(f"{url}?{NEVER}", outage_timeout=20)))
 
 
 def test_a_primary_without_its_standby_is_used_if_there_is_no_other(
@@ -127,4 +128,6 @@ def test_a_primary_without_its_standby_is_used_if_there_is_no_other(
     require_standby(primary)
     primary.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
     eventually(lambda: not primary.sql("SELECT 1 FROM pg_stat_replication"))
-    assert visit(connect(f"{url_of(primary, standby)}?{NEVER}&durable=false").RLock("x"))
+    assert visit(
+        fencedlock.RLock("x", client=connect(f"{url_of(primary, standby)}?{NEVER}&durable=false"))
+    )

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.logs import messages_except_pauses
@@ -53,9 +54,9 @@ def test_no_state_is_left_in_the_sessions_of_a_busy_pooler(
     def contend(_number: int) -> None:
         for _ in range(5):  # Each new client tests whether it may listen.
             with connect(database.url()) as client:
-                assert not client.FairLock("x").acquire(timeout=0.05)
+                assert not fencedlock.FairLock("x", client=client).acquire(timeout=0.05)
 
-    with connect(database.url(), socket_timeout=60, ttl=200).RLock("x"):
+    with fencedlock.RLock("x", client=connect(database.url(), socket_timeout=60, ttl=200)):
         with ThreadPoolExecutor(8) as threads:
             list(threads.map(contend, range(8)))
         contend(0)
@@ -93,7 +94,7 @@ def test_waiters_are_notified_if_listen_works_and_poll_otherwise(
     }.get(way, "")
     holder = connect(database.url(), ttl=3600)
     waiter = contender("thread", connect(database.url(listen_url=listen_url), ttl=3600))
-    with holder.FairLock("x"):
+    with fencedlock.FairLock("x", client=holder):
         queue_up(holder, "x", waiter)
         eventually(lambda: database.notified_waiters() == [is_notified])
         if listen_url and not is_notified:
@@ -110,7 +111,7 @@ def test_holders_and_waiters_survive_a_pgbouncer_restart(
     server = own_server("pgbouncer")
     client = connect(server.url, ttl=3600)
     waiter = contender("thread", connect(server.url, ttl=3600))
-    lock = client.FairLock("x")
+    lock = fencedlock.FairLock("x", client=client)
     with lock:
         queue_up(client, "x", waiter)
         before = client.inspect("x").waiters[0].owner

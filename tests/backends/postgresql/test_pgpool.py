@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock._cli import main
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from tests.backends.postgresql.helpers import exercise
@@ -84,7 +85,7 @@ def test_a_checked_transaction_reads_from_the_primary(
             await done(fence.check(db, token))
             assert not await is_on_standby(driver, db)
 
-    with client.Lock(name) as token:
+    with fencedlock.Lock(name, client=client) as token:
         for fence in fences:
             asyncio.run(work(fence))
 

@@ -87,14 +87,14 @@ def test_only_the_first_waiter_of_a_client_polls_and_it_wakes_the_next(
     monkeypatch.setattr(Claim, "first_keepalive_at", math.inf)
     monkeypatch.setattr(Claim, "waiter_ttl_seconds", 600)
     other = connect(postgresql.url)
-    semaphore = connect(link.url, max_connections=2).Semaphore(name, 3)
+    semaphore = fencedlock.Semaphore(name, 3, client=connect(link.url, max_connections=2))
     cancellations = [fencedlock.Cancellation() for _ in range(4)]
 
     def polls() -> list[bytes]:
         return [each for each in link.requests if link.is_call(each, "acquire", b"stay")]
 
     with ThreadPoolExecutor(4) as pool:
-        with other.Semaphore(name, 3).permit(3):
+        with fencedlock.Semaphore(name, 3, client=other).permit(3):
             waits = []
             for cancellation in cancellations:
                 waits.append(pool.submit(semaphore.acquire, timeout=600, cancel=cancellation))
@@ -153,8 +153,8 @@ def test_the_waiters_of_many_locks_keep_their_turns_on_a_slow_link(
     )
 
     with ThreadPoolExecutor(len(names)) as pool:
-        with fencedlock.MultiLock([near.Lock(each) for each in names]):
-            visits = [pool.submit(visit, far.FairLock(each)) for each in names]
+        with fencedlock.MultiLock([fencedlock.Lock(each, client=near) for each in names]):
+            visits = [pool.submit(visit, fencedlock.FairLock(each, client=far)) for each in names]
             eventually(lambda: len(postgresql.sql(long_turns, [name])) == len(names))
             link.round_trip_seconds = 0.0
         for each in visits:

@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+import fencedlock
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender
@@ -23,7 +24,7 @@ def test_a_notification_never_grants_a_lock(
     with closing(database.server.proxy()) as link:
         url = link.url.replace("/postgres?", f"/{database.name}?")
         waiter = contender("thread", connect(url, ttl=3600))
-        with holder.FairLock("x") as token:
+        with fencedlock.FairLock("x", client=holder) as token:
             queue_up(holder, "x", waiter)
             (bell,) = eventually(lambda: database.sql(BELLS))
             claim = holder.inspect("x").waiters[0].owner
@@ -43,7 +44,7 @@ def test_the_listener_reconnects(
 ) -> None:
     client = connect(database.url(), ttl=3600)
     waiter = contender("thread", client)
-    with connect(database.url()).FairLock("x"):
+    with fencedlock.FairLock("x", client=connect(database.url())):
         queue_up(client, "x", waiter)
         before = eventually(lambda: database.sql(BELLS))
         (listener,) = database.listeners()
@@ -59,7 +60,7 @@ def test_holders_and_waiters_survive_idle_session_timeout(
     database = new_database("postgresql18")
     client = connect(database.url(options="-c idle_session_timeout=200"), ttl=3600)
     waiter = contender("thread", client)
-    lock = client.FairLock("x")
+    lock = fencedlock.FairLock("x", client=client)
     with lock:
         queue_up(client, "x", waiter)
         for _ in range(2):
@@ -77,7 +78,7 @@ def test_a_killed_first_waiter_is_skipped(
     database = new_database(kind)
     client = connect(database.url(), ttl=3600)
     first, second = contender("process", client), contender("thread", client)
-    with client.FairLock("x"):
+    with fencedlock.FairLock("x", client=client):
         queue_up(client, "x", first, second)
         first.kill()
         eventually(lambda: len(database.listeners()) == (kind == "direct"))
@@ -93,9 +94,11 @@ def test_waiters_get_the_lock_in_the_order_of_their_arrival(
     database = new_database(kind)
     clients = [connect(database.url()) for _ in range(8)]
     turns = []
-    with ThreadPoolExecutor(32) as threads, clients[0].FairLock("x"):
+    with ThreadPoolExecutor(32) as threads, fencedlock.FairLock("x", client=clients[0]):
         for number in range(32):
-            turns.append(threads.submit(visit, clients[number % 8].FairLock("x")))
+            turns.append(
+                threads.submit(visit, fencedlock.FairLock("x", client=clients[number % 8]))
+            )
             eventually(lambda: len(clients[0].inspect("x").waiters) == len(turns))
     tokens = [turn.result() for turn in turns]
     assert tokens == sorted(tokens)

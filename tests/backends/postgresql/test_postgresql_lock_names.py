@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import fencedlock
 from fencedlock._cli import main
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.fixture_types import Connect
@@ -23,7 +24,7 @@ def test_names_with_special_characters_are_distinct_locks(
     encoding: str, new_database: NewDatabase, connect: Connect
 ) -> None:
     client = connect(new_database(options=f"ENCODING {encoding} TEMPLATE template0").url())
-    locks = [client.RLock(name) for name in ODD_NAMES]
+    locks = [fencedlock.RLock(name, client=client) for name in ODD_NAMES]
     for lock in locks:
         assert lock.acquire(blocking=False)
     assert sorted(info.name for info in client.locks()) == sorted(ODD_NAMES)
@@ -39,7 +40,10 @@ def test_namespaces_are_isolated(
     database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
 ) -> None:
     names = {"a": "b/one", "a/b": "one", "a'": "two", "\u00e4" * 200: "three"}
-    locks = [connect(database.url(namespace=each)).RLock(name) for each, name in names.items()]
+    locks = [
+        fencedlock.RLock(name, client=connect(database.url(namespace=each)))
+        for each, name in names.items()
+    ]
     for lock in locks:
         assert lock.acquire(blocking=False)
     for namespace, name in names.items():

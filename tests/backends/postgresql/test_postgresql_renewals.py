@@ -19,8 +19,10 @@ def test_renewing_many_long_leases_does_not_starve_a_short_lease(
     with closing(database.server.proxy()) as link:
         url = link.url.replace("/postgres?", f"/{database.name}?")
         client = connect(f"{url}&durable=false", ttl=3600)
-        many = fencedlock.MultiLock([client.Lock(f"long/{number}") for number in range(1500)])
-        with many, client.Lock("short", ttl=4) as token:
+        many = fencedlock.MultiLock(
+            [fencedlock.Lock(f"long/{number}", client=client) for number in range(1500)]
+        )
+        with many, fencedlock.Lock("short", ttl=4, client=client) as token:
             # 30 round trips then take longer than the short lease.
             link.reply_rule = lambda _reply: time.sleep(0.2)
             link.requests.clear()

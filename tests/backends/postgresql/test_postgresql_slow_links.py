@@ -54,7 +54,9 @@ def test_an_acquire_timeout_does_not_close_the_renewal_connection(
         far.ping()
         return not any(connection.is_closed for connection in before)
 
-    with near.FairLock(name):  # On a busy machine, a response can really be late.
+    with fencedlock.FairLock(
+        name, client=near
+    ):  # On a busy machine, a response can really be late.
         assert any(keeps_connection() for _ in range(3))
 
 
@@ -62,7 +64,7 @@ def test_a_cleanup_behind_many_queued_requests_does_not_block_renewals(
     link: PostgreSQLProxy, connect: Connect, name: str
 ) -> None:
     far = connect(link.url)
-    held = far.Lock(name, ttl=8)
+    held = fencedlock.Lock(name, ttl=8, client=far)
     bound = far._state.backend.bind_lock(name)
     with ThreadPoolExecutor(40) as crowd, held:
         for _ in range(40):
@@ -79,15 +81,15 @@ def test_the_keepalives_of_many_waiters_do_not_starve_a_renewal(
     link.round_trip_seconds = 0.0
     near = connect(postgresql.url, ttl=600)
     far = connect(link.url)
-    held = far.Lock(name, ttl=6)
+    held = fencedlock.Lock(name, ttl=6, client=far)
     names = [f"{name}/{number}" for number in range(300)]
 
     def wait(busy: str) -> None:
-        with suppress(fencedlock.LockLostError), far.Lock(busy, ttl=2):
+        with suppress(fencedlock.LockLostError), fencedlock.Lock(busy, ttl=2, client=far):
             pass
 
     with ThreadPoolExecutor(len(names)) as crowd:
-        with fencedlock.MultiLock([near.Lock(each) for each in names]):
+        with fencedlock.MultiLock([fencedlock.Lock(each, client=near) for each in names]):
             for each in names:
                 crowd.submit(wait, each)
                 eventually(lambda: near.inspect(each).waiters)  # noqa: B023

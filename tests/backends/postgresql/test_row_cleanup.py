@@ -15,21 +15,21 @@ from tests.support.waiting import queue_up
 
 def test_only_idle_names_are_removed(database: Database, connect: Connect) -> None:
     client = connect(database.url())
-    visit(client.RLock("idle"))
-    token = visit(client.RLock("lifted"))
+    visit(fencedlock.RLock("idle", client=client))
+    token = visit(fencedlock.RLock("lifted", client=client))
     client.raise_floor(fencedlock.FencingToken("lifted", int(token) + WEEK_US))
     for name, ttl in (("abandoned", 60), ("held", 30 * 86400)):
-        lock = client.Lock(name, ttl=ttl)
+        lock = fencedlock.Lock(name, ttl=ttl, client=client)
         lock.acquire()
         lock.detach()
     age(database, HOUR_US)
-    visit(client.RLock("recent"))
+    visit(fencedlock.RLock("recent", client=client))
     assert names(database) == {"lifted", "abandoned", "held", "recent"}
     age(database, 0)
-    visit(client.RLock("new"))
+    visit(fencedlock.RLock("new", client=client))
     assert names(database) == {"lifted", "abandoned", "held", "recent", "new"}
     age(database, WEEK_US)
-    visit(client.RLock("newer"))
+    visit(fencedlock.RLock("newer", client=client))
     assert names(database) == {"lifted", "held", "newer"}
 
 
@@ -40,20 +40,20 @@ def test_a_row_is_kept_while_it_has_a_waiter_or_a_checked_transaction(
     client = connect(database.url(), ttl=3600)
     waiter = contender("process", client)
     with database.connect(autocommit=False) as checked:
-        with client.RLock("checked") as token:
+        with fencedlock.RLock("checked", client=client) as token:
             checked.execute("SELECT fencedlock.check_v1('fencedlock/checked', %s)", [int(token)])
-        lock = client.Lock("awaited")
+        lock = fencedlock.Lock("awaited", client=client)
         lock.acquire()
         lock.detach()
         queue_up(client, "awaited", waiter)
         waiter.freeze()
         age(database, 2 * WEEK_US)
-        visit(client.RLock("new"))
+        visit(fencedlock.RLock("new", client=client))
         assert names(database) == {"checked", "awaited", "new"}
     waiter.kill()
     database.sql("UPDATE fencedlock.waiters SET until_us = 0")
     age(database, 0)
-    visit(client.RLock("newer"))
+    visit(fencedlock.RLock("newer", client=client))
     assert names(database) == {"new", "newer"}
     assert not database.sql("SELECT claim FROM fencedlock.waiters")
 
@@ -65,7 +65,7 @@ def test_the_table_stays_small_with_names_that_are_used_once(
     client = connect(database.url(durable="false"))
     for batch in range(4):
         for number in range(450):  # more than one sweep examines
-            visit(client.RLock(f"{number}.{batch}"))
+            visit(fencedlock.RLock(f"{number}.{batch}", client=client))
         assert len(names(database)) <= 2 * 450
         age(database, HOUR_US)
 
@@ -91,17 +91,17 @@ def test_shared_and_kept_locks_are_removed_ten_minutes_after_they_become_free(
 ) -> None:
     client = connect(database.url())
     for _ in range(20):  # enough for a row in the table releases
-        visit(client.Semaphore("permit", 2).permit())
-    visit(client.RWLock("reader").read)
-    visit(client.RWLock("writer").write)
-    lock = client.Lock("kept")
+        visit(fencedlock.Semaphore("permit", 2, client=client).permit())
+    visit(fencedlock.RWLock("reader", client=client).read)
+    visit(fencedlock.RWLock("writer", client=client).write)
+    lock = fencedlock.Lock("kept", client=client)
     lock.acquire()
     lock.release(keep=3600)
     fencedlock.exclusive("at_least", at_least=3600, client=client)(lambda: None)()
 
     def names_after(minutes: int) -> set[str]:
         database.set_clock(60 * minutes)
-        visit(connect(database.url()).RLock(f"new{minutes}"))
+        visit(fencedlock.RLock(f"new{minutes}", client=connect(database.url())))
         return {name for name in names(database) if not name.startswith("new")}
 
     assert names_after(5) == {"permit", "reader", "writer", "kept", "at_least"}
@@ -115,12 +115,12 @@ def test_the_token_of_a_removed_name_rises_even_if_the_clock_is_behind(
     database: Database, connect: Connect
 ) -> None:
     client = connect(database.url())
-    token = visit(client.RLock("x"))
+    token = visit(fencedlock.RLock("x", client=client))
     age(database, HOUR_US)
-    visit(client.RLock("other"))
+    visit(fencedlock.RLock("other", client=client))
     assert database.sql("SELECT high_water FROM fencedlock.sweeps") == [int(token)]
     database.sql("UPDATE fencedlock.sweeps SET high_water = high_water + %s", [HOUR_US])
-    assert int(visit(connect(database.url()).RLock("x"))) > int(token) + HOUR_US
+    assert int(visit(fencedlock.RLock("x", client=connect(database.url())))) > int(token) + HOUR_US
 
 
 @pytest.mark.slow
@@ -132,15 +132,15 @@ def test_idle_names_are_still_removed_after_the_clock_was_ahead(
     client = connect(database.url())
     client.ping()
     database.set_clock(365 * 86400)
-    visit(client.RLock("early"))
+    visit(fencedlock.RLock("early", client=client))
     database.set_clock(0)
     if not is_same_client:
         client = connect(database.url())
-    token = visit(client.RLock("idle"))
+    token = visit(fencedlock.RLock("idle", client=client))
     database.set_clock(3600)
-    visit(client.RLock("recent"))
+    visit(fencedlock.RLock("recent", client=client))
     assert names(database) == {"recent"}
-    assert visit(connect(database.url()).RLock("idle")) > token
+    assert visit(fencedlock.RLock("idle", client=connect(database.url()))) > token
 
 
 @pytest.mark.slow
@@ -149,18 +149,18 @@ def test_a_busy_name_gets_new_rows_and_keeps_its_waiters(
 ) -> None:
     client = connect(database.url(durable="false"))
     name = "x" * 400
-    visit(client.RLock(name))
+    visit(fencedlock.RLock(name, client=client))
     (era,) = database.sql("SELECT era FROM fencedlock.locks")
     crowd = contender("thread", client).ask("crowd", name, 250)
     assert len({token for token, _ in crowd}) == 250
     (later,) = database.sql("SELECT era FROM fencedlock.locks")
     assert later > era
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         assert [info.name for info in client.locks()] == [name]
 
 
 def test_the_record_of_earlier_releases_is_trimmed(database: Database, connect: Connect) -> None:
-    lock = connect(database.url()).Lock("x")
+    lock = fencedlock.Lock("x", client=connect(database.url()))
 
     def use(times: int) -> list[int]:
         for _ in range(times):

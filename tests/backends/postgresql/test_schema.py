@@ -31,7 +31,7 @@ import fencedlock, psycopg
 def start(url):
     with fencedlock.connect(url, socket_timeout=60, ttl=200) as client:
         barrier.wait(100)
-        lock = client.RLock(client.id)
+        lock = fencedlock.RLock(client.id, client=client)
         assert lock.acquire(blocking=False)  # This is not retried.
         lock.release()
 
@@ -70,7 +70,7 @@ def test_the_sql_has_no_long_number_without_a_name() -> None:
 
 def grants_in_error(client: fencedlock.Client, words: str) -> str:
     with pytest.raises(fencedlock.BackendMisconfiguredError, match=words) as caught:
-        client.RLock("x").acquire()
+        fencedlock.RLock("x", client=client).acquire()
     message = str(caught.value)
     return message[message.index("GRANT ") :]
 
@@ -95,7 +95,7 @@ def test_a_permission_error_lists_the_required_grants(
 def test_a_role_needs_only_a_schema_of_its_own(database: Database, connect: Connect) -> None:
     role = database.new_role()
     database.sql(f"CREATE SCHEMA fencedlock AUTHORIZATION {role}")
-    assert visit(connect(database.url(role)).RLock("x"))
+    assert visit(fencedlock.RLock("x", client=connect(database.url(role))))
 
 
 @pytest.mark.slow
@@ -105,7 +105,7 @@ def test_a_release_is_retried_until_privileges_are_restored(
     role = database.new_role("SUPERUSER")
     database.sql(DDL)
     client = connect(database.url(role), ttl=3600)
-    lock = client.RLock("held")
+    lock = fencedlock.RLock("held", client=client)
     lock.acquire()
     database.sql(f"ALTER ROLE {role} NOSUPERUSER")
     lock.release()
@@ -118,7 +118,7 @@ def test_the_migration_can_run_again_while_a_lock_is_held(
     database: Database, connect: Connect
 ) -> None:
     client = connect(database.url())
-    with client.RLock("x") as token:
+    with fencedlock.RLock("x", client=client) as token:
         database.sql(DDL)
         assert client.inspect("x").token == int(token)
 
@@ -137,7 +137,7 @@ def test_tokens_keep_rising_when_the_data_is_removed_under_running_clients(
     harm: str, database: Database, connect: Connect, contender: NewContender
 ) -> None:
     client = connect(database.url())
-    lock = client.FairLock("x")
+    lock = fencedlock.FairLock("x", client=client)
     lock.acquire()
     before = lock.token
     waiter = contender("thread", connect(database.url()))
@@ -157,10 +157,14 @@ def test_tokens_keep_rising_after_a_restart_without_data(
 ) -> None:
     server = start()
     client = connect(server.url)
-    first = visit(client.RLock("x"))
+    first = visit(fencedlock.RLock("x", client=client))
     server.erase()
     server.start()
-    assert first < visit(connect(server.url).RLock("x")) < visit(client.RLock("x"))
+    assert (
+        first
+        < visit(fencedlock.RLock("x", client=connect(server.url)))
+        < visit(fencedlock.RLock("x", client=client))
+    )
 
 
 @pytest.mark.slow
@@ -257,11 +261,11 @@ def test_no_object_is_taken_from_the_search_path(
         db.execute("COMMIT AND CHAIN")
         db.execute("SELECT fencedlock.now_v1(), fencedlock.is_listening_v1(1)")
         db.execute("SELECT fencedlock.mutex_v1('x'), fencedlock.gate_v1('x')")
-        with client.Semaphore("s", 2) as token:
+        with fencedlock.Semaphore("s", 2, client=client) as token:
             PostgreSQLLockFence(client).check(db, token)
-        with client.RLock("x") as token:
+        with fencedlock.RLock("x", client=client) as token:
             PostgreSQLLockFence(client).check(db, token)
-        with client.RLock("x").within(60) as token:
+        with fencedlock.RLock("x", client=client).within(60) as token:
             PostgreSQLLockFence(client).check(db, token)
     without_own_path = database.sql(
         "SELECT proname FROM pg_proc WHERE pronamespace = 'fencedlock'::regnamespace"

@@ -37,8 +37,13 @@ def under_load(database: Database, connect: Connect) -> Iterator[Callable[[], No
 
     def work(number: int) -> None:
         client = connect(database.url(), ttl=600, socket_timeout=20, outage_timeout=1)
-        rw = client.RWLock("rw")
-        locks: list[Any] = [client.RLock("x"), client.Semaphore("s", 2).permit(), rw.read, rw.write]
+        rw = fencedlock.RWLock("rw", client=client)
+        locks: list[Any] = [
+            fencedlock.RLock("x", client=client),
+            fencedlock.Semaphore("s", 2, client=client).permit(),
+            rw.read,
+            rw.write,
+        ]
         with database.connect(options="-c lock_timeout=10s") as db:
             while not stop.is_set():
                 for lock in locks:
@@ -55,7 +60,10 @@ def under_load(database: Database, connect: Connect) -> Iterator[Callable[[], No
         eventually(lambda: min(rounds) >= goal or any(worker.done() for worker in workers))
 
     owner = connect(database.url(), ttl=600)
-    with ThreadPoolExecutor(len(rounds)) as threads, owner.RLock("report") as report:
+    with (
+        ThreadPoolExecutor(len(rounds)) as threads,
+        fencedlock.RLock("report", client=owner) as report,
+    ):
         with database.connect() as long, long.transaction():
             PostgreSQLLockFence(owner).check(long, report)
             workers = [threads.submit(work, number) for number in range(len(rounds))]
@@ -95,7 +103,7 @@ def test_locks_work_during_a_long_migration(
         with database.connect(options="-c lock_timeout=10s") as migration, migration.transaction():
             migration.execute(next_release(DDL))
             wait_for_progress()
-            assert visit(connect(database.url()).RLock("a new client"))
+            assert visit(fencedlock.RLock("a new client", client=connect(database.url())))
     assert database.sql(IS_UPGRADED) == [True]
 
 
@@ -109,7 +117,7 @@ def test_locks_work_while_a_newer_client_installs_its_functions(
         path.write_text(next_release(path.read_text()).replace("acquire_v1", "acquire_next_v1"))
     program = (
         f"import fencedlock; client = fencedlock.connect({database.url()!r}, socket_timeout=20)\n"
-        "with client.RLock('x').within(30): pass"
+        "with fencedlock.RLock('x', client=client).within(30): pass"
     )
     with under_load(database, connect):
         subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)

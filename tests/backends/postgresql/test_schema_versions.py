@@ -36,7 +36,7 @@ def test_old_functions_are_not_installed_in_a_newer_format(
     database.sql("DROP FUNCTION fencedlock.acquire_v1, fencedlock.check_format_v1")
     before = database.sql(FUNCTIONS)
     with pytest.raises(fencedlock.BackendMisconfiguredError, match=r"format 2.*upgrade fencedlock"):
-        connect(database.url(role)).RLock("x").acquire()
+        fencedlock.RLock("x", client=connect(database.url(role))).acquire()
     with pytest.raises(psycopg.Error, match="format 2: upgrade fencedlock"):
         database.sql(DDL)
     assert database.sql(FUNCTIONS) == before
@@ -49,7 +49,7 @@ def test_a_newer_revision_is_used_and_not_replaced(database: Database, connect: 
     with database.connect(options="-c search_path=own") as db, db.transaction():
         db.execute(DDL)
         assert db.execute("SHOW search_path").fetchall() == [("own",)]
-    assert visit(connect(database.url()).RLock("x"))
+    assert visit(fencedlock.RLock("x", client=connect(database.url())))
     assert database.sql(FUNCTIONS) == before
     assert database.sql("SELECT fencedlock.revision()") == [2]
 
@@ -57,7 +57,7 @@ def test_a_newer_revision_is_used_and_not_replaced(database: Database, connect: 
 def test_acquire_is_rejected_if_it_overlaps_a_format_conversion(
     database: Database, connect: Connect
 ) -> None:
-    lock = connect(database.url(), socket_timeout=60, ttl=600).RLock("x")
+    lock = fencedlock.RLock("x", client=connect(database.url(), socket_timeout=60, ttl=600))
     token = visit(lock)
     with ThreadPoolExecutor() as threads, database.connect() as migration:
         with migration.transaction():
@@ -74,7 +74,7 @@ def test_no_checked_transaction_overlaps_a_format_conversion(
 ) -> None:
     client = connect(database.url(), ttl=600)
     fence = PostgreSQLLockFence(client)
-    with client.RLock("x") as token, database.connect() as db:
+    with fencedlock.RLock("x", client=client) as token, database.connect() as db:
         with db.transaction():
             fence.check(db, token)
             with pytest.raises(psycopg.errors.LockNotAvailable):

@@ -177,7 +177,7 @@ def test_the_lock_delay_lengthens_the_lease_on_the_server(
     database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=600, lock_delay=600)
-    with client.Semaphore("x").permit() as permit:
+    with fencedlock.Semaphore("x", client=client).permit() as permit:
         permit.renew()
         assert client.inspect("x").remaining > 900
     assert is_free(client, "x")
@@ -268,7 +268,9 @@ def test_a_crash_loses_no_grant_renewal_or_release(
     server = start(synchronous_commit="off", **QUIET)
     client, other = connect(server.url, ttl=3600), connect(server.url, ttl=3600)
     lock, first = (
-        each.Semaphore("x", 2).permit() if kind == "permit" else each.RWLock("x").read
+        fencedlock.Semaphore("x", 2, client=each).permit()
+        if kind == "permit"
+        else fencedlock.RWLock("x", client=each).read
         for each in (client, other)
     )
     first.acquire()
@@ -296,7 +298,7 @@ def test_a_release_that_wakes_a_waiter_survives_a_crash(
 ) -> None:
     server = start(**QUIET)
     client = connect(server.url, ttl=3600)
-    with server.connect() as listener, client.Semaphore("x"):
+    with server.connect() as listener, fencedlock.Semaphore("x", client=client):
         listener.execute("SELECT pg_advisory_lock(7)")
         server.sql(  # This waiter never retries. Its grant would make the release durable too.
             "SELECT fencedlock.acquire_v1('fencedlock/x', NULL, 'w', 'h', 'join', NULL, 9, 0, "
@@ -316,11 +318,17 @@ def test_a_synchronous_standby_takes_over_with_the_holders_and_their_waiters(
     require_standby(primary)
     eventually(lambda: primary.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"))
     client, other = (connect(url_of(primary, standby), ttl=3600) for _ in range(2))
-    semaphore, rw = client.Semaphore("s", 2), client.RWLock("rw")
+    semaphore, rw = (
+        fencedlock.Semaphore("s", 2, client=client),
+        fencedlock.RWLock("rw", client=client),
+    )
     with ThreadPoolExecutor() as threads, semaphore.permit() as staying:
         with semaphore.permit() as leaving, rw.read as read_token:
             permit_token = leaving.token
-            wanted: list[Any] = [other.Semaphore("s", 2), other.RWLock("rw").write]
+            wanted: list[Any] = [
+                fencedlock.Semaphore("s", 2, client=other),
+                fencedlock.RWLock("rw", client=other).write,
+            ]
             waiters = [threads.submit(visit, lock) for lock in wanted]
             eventually(lambda: client.inspect("s").waiters and client.inspect("rw").waiters)
             primary.kill()
@@ -349,19 +357,22 @@ def test_the_holds_survive_the_replacement_of_the_row(calls: Calls) -> None:
 
 def test_only_idle_names_are_removed(database: Database, connect: Connect) -> None:
     client = connect(database.url(), ttl=3600)
-    with client.Semaphore("idle"):
+    with fencedlock.Semaphore("idle", client=client):
         pass
-    permits = {name: client.Semaphore(name).permit() for name in ("held", "dead", "checked")}
+    permits = {
+        name: fencedlock.Semaphore(name, client=client).permit()
+        for name in ("held", "dead", "checked")
+    }
     for permit in permits.values():
         permit.acquire()
     with database.connect(autocommit=False) as db:
         PostgreSQLLockFence(client).check(db, permits["checked"].token)
         database.sql("UPDATE fencedlock.holders SET until_us = 0 WHERE key NOT LIKE '%%/held'")
         age(database, HOUR_US)
-        visit(client.RLock("new"))
+        visit(fencedlock.RLock("new", client=client))
         assert names(database) == {"held", "dead", "checked", "new"}
         age(database, WEEK_US)
-        visit(client.RLock("newer"))
+        visit(fencedlock.RLock("newer", client=client))
         assert names(database) == {"held", "checked", "newer"}
         assert len(database.sql("SELECT claim FROM fencedlock.holders")) == 2
     for permit in permits.values():
@@ -395,7 +406,11 @@ def test_a_name_changes_its_kind_only_after_its_checked_transactions(
     database: Database, connect: Connect
 ) -> None:
     client = connect(database.url())
-    locks: list[Any] = [client.Semaphore("x"), client.RLock("x"), client.RWLock("x").read]
+    locks: list[Any] = [
+        fencedlock.Semaphore("x", client=client),
+        fencedlock.RLock("x", client=client),
+        fencedlock.RWLock("x", client=client).read,
+    ]
     tokens = []
     for lock, successor in zip(locks, [*locks[1:], locks[0]], strict=True):
         with database.connect(autocommit=False) as db:

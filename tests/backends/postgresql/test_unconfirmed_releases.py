@@ -40,10 +40,10 @@ NAMES = {"lock", "permit", "reader", "writer"}
 
 def one_of_each(client: fencedlock.Client) -> list[Any]:
     return [
-        client.FairLock("lock"),
-        client.Semaphore("permit", 1).permit(),
-        client.RWLock("reader").read,
-        client.RWLock("writer").write,
+        fencedlock.FairLock("lock", client=client),
+        fencedlock.Semaphore("permit", 1, client=client).permit(),
+        fencedlock.RWLock("reader", client=client).read,
+        fencedlock.RWLock("writer", client=client).write,
     ]
 
 
@@ -68,7 +68,7 @@ def pending(client: fencedlock.Client) -> int:
 
 
 def assert_released(client: fencedlock.Client) -> None:
-    for lock in [*one_of_each(client), client.RWLock("reader").write]:
+    for lock in [*one_of_each(client), fencedlock.RWLock("reader", client=client).write]:
         with lock.within(60):
             assert not lock.abandoned
 
@@ -91,14 +91,14 @@ def test_the_next_grant_confirms_a_release(database: Database, connect: Connect)
     for lock in one_of_each(client):
         visit(lock)
         assert pending(client) == 1
-    with connect(database.url(), **PATIENT).RLock("busy"):
-        assert not client.RLock("busy").acquire(timeout=0.05)
+    with fencedlock.RLock("busy", client=connect(database.url(), **PATIENT)):
+        assert not fencedlock.RLock("busy", client=client).acquire(timeout=0.05)
     assert pending(client) == 1
 
 
 def test_without_durability_no_release_is_confirmed(database: Database, connect: Connect) -> None:
     client = connect(database.url(durable="false"))
-    visit(client.RLock("x"))
+    visit(fencedlock.RLock("x", client=client))
     assert not pending(client)
 
 
@@ -108,7 +108,7 @@ def test_one_request_confirms_many_releases(
 ) -> None:
     with closing(postgresql.proxy()) as link:
         client = connect(link.url, **PATIENT)
-        locks = [client.Lock(f"{name}/{number}") for number in range(60)]
+        locks = [fencedlock.Lock(f"{name}/{number}", client=client) for number in range(60)]
         for lock in locks:
             lock.acquire()
         for lock in locks:
@@ -125,7 +125,7 @@ def test_a_grant_does_not_confirm_a_later_release(
 ) -> None:
     """Another thread can use the connection before the acquiring thread handles its response."""
     client = connect(database.url(), **PATIENT)
-    first = client.Lock("first")
+    first = fencedlock.Lock("first", client=client)
     first.acquire()
     committed = unconfirmed.UnconfirmedReleases.committed
 
@@ -136,7 +136,7 @@ def test_a_grant_does_not_confirm_a_later_release(
         committed(*arguments)
 
     monkeypatch.setattr(unconfirmed.UnconfirmedReleases, "committed", release_first)
-    with client.Lock("second"):
+    with fencedlock.Lock("second", client=client):
         assert pending(client) == 1
 
 
@@ -171,8 +171,8 @@ def test_a_confirmation_that_hangs_does_not_delay_renewals(
     with closing(postgresql.proxy()) as link:
         link.rule = lambda request: HOLD if link.is_call(request, "confirm") else None
         client = connect(link.url, **PATIENT)
-        with client.RLock(name, ttl=4) as token:
-            visit(client.RLock(f"{name}/other"))
+        with fencedlock.RLock(name, ttl=4, client=client) as token:
+            visit(fencedlock.RLock(f"{name}/other", client=client))
             link.wait_for(lambda: bool(link.held))
             link.requests.clear()
             link.wait_for(lambda: any(link.is_call(each, "renew") for each in link.requests), 20)
@@ -216,7 +216,7 @@ def test_a_release_that_a_crash_has_undone_is_repeated(
     with holding_all(client):
         server.direct.stop_background_writes()
     fault(server.direct)
-    visit(client.RLock("other"))  # This grant must not count as a confirmation.
+    visit(fencedlock.RLock("other", client=client))  # This grant must not count as a confirmation.
     assert held(server) == NAMES
     resume()
     assert_released(client)
@@ -291,7 +291,7 @@ def test_close_repeats_a_retried_release_that_a_crash_has_undone(
     with closing(server.proxy()) as link:
         client = connect(link.url, ttl=3600, socket_timeout=1)
         fates = iter([LOSE_REPLY])
-        with client.RLock("lock"):
+        with fencedlock.RLock("lock", client=client):
             server.stop_background_writes()
             link.rule = lambda sent: next(fates, None) if link.is_call(sent, "release") else None
         crash(server)
@@ -309,7 +309,7 @@ def test_a_release_is_forgotten_when_its_lease_would_have_ended(
 ) -> None:
     server = start()
     client = connect(server.url, ttl=2)
-    visit(client.RLock("x"))
+    visit(fencedlock.RLock("x", client=client))
     server.kill()
     assert pending(client)
     resume()
@@ -333,7 +333,7 @@ atexit.register(lambda: [each() for each in last])  # runs after the handlers of
 import fencedlock
 
 fork = multiprocessing.get_context("fork")
-lock = fencedlock.connect(sys.argv[1], ttl=3600).RLock("lock")
+lock = fencedlock.RLock("lock", client=fencedlock.connect(sys.argv[1], ttl=3600))
 
 def use():
     with lock:
@@ -360,8 +360,8 @@ def test_a_waiter_whose_withdrawal_a_crash_has_undone_is_skipped(
 ) -> None:
     monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 3600)
     server = start(**QUIET)
-    holder = connect(server.url, **PATIENT).Lock("x")
-    lock = connect(server.url, **PATIENT).Lock("x")
+    holder = fencedlock.Lock("x", client=connect(server.url, **PATIENT))
+    lock = fencedlock.Lock("x", client=connect(server.url, **PATIENT))
     cancel = fencedlock.Cancellation()
     with ThreadPoolExecutor(1) as pool, holder:
         server.stop_background_writes()

@@ -138,7 +138,7 @@ def test_no_task_takes_the_response_to_another_request_after_an_interrupt(
 
     own = connect(server.url, ttl=10)
     free, held = RLock(f"{name}/free", client=own), RLock(f"{name}/held", client=own)
-    with client.Lock(held.name):
+    with fencedlock.Lock(held.name, client=client):
         run(main)
 
 
@@ -545,7 +545,7 @@ def test_the_first_request_of_a_client_is_not_rejected_as_late(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     """Otherwise the request would be retried, and a later task would overtake it."""
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         pass  # the scripts are loaded
     with server.client() as raw:
         fresh = connect(server.url)

@@ -54,11 +54,13 @@ def test_locks_work_with_each_client_configuration(
 ) -> None:
     ready = CLIENTS[kind](server)
     client = connect(ready, ttl=5)
-    lock = client.FairLock(f"{name}/ü")
+    lock = fencedlock.FairLock(f"{name}/ü", client=client)
     tokens = []
     with lock as token, lock:
         assert lock.info().count == 2
-        waiter = threading.Thread(target=lambda: tokens.append(visit(client.FairLock(lock.name))))
+        waiter = threading.Thread(
+            target=lambda: tokens.append(visit(fencedlock.FairLock(lock.name, client=client)))
+        )
         waiter.start()
         eventually(lambda: lock.info().waiters)
         lock.renew()
@@ -85,7 +87,7 @@ def test_the_database_and_options_of_a_url_are_used(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
     client = connect(f"redis://127.0.0.1:{server.port}/3?client_name=billing&socket_timeout=1")
-    with client.RLock(name), redis.Redis(port=server.port, db=3) as raw:
+    with fencedlock.RLock(name, client=client), redis.Redis(port=server.port, db=3) as raw:
         assert raw.exists(f"fencedlock:{{{name}}}")
         assert "billing" in {connection["name"] for connection in raw.client_list()}
     unix = connect(f"unix://{server.socket}?db=3")
@@ -96,7 +98,7 @@ def test_locks_in_different_namespaces_are_independent(
     server: RedisServer, connect: Connect, name: str
 ) -> None:
     one, two = connect(server.url), connect(server.url, namespace="other")
-    with one.RLock(name), two.RLock(name):
+    with fencedlock.RLock(name, client=one), fencedlock.RLock(name, client=two):
         assert [info.name for info in two.locks(name)] == [name]
 
 
@@ -107,4 +109,4 @@ def test_a_lock_that_uses_a_client_object_cannot_be_pickled(
         redis.Redis(port=server.port) as ready,
         pytest.raises(TypeError, match="pass a URL"),
     ):
-        pickle.dumps(connect(ready).RLock(name))
+        pickle.dumps(fencedlock.RLock(name, client=connect(ready)))

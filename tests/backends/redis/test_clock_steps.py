@@ -91,7 +91,7 @@ def test_a_holder_keeps_a_contended_lock_after_the_clock_is_set_back(
 ) -> None:
     client = connect(clocked.server.url, ttl=TTL_SECONDS)
     lock, other = (
-        client.RLock("x"),
+        fencedlock.RLock("x", client=client),
         contender("thread", connect(clocked.server.url, ttl=TTL_SECONDS)),
     )
     with lock:
@@ -112,7 +112,7 @@ def test_tokens_of_hand_offs_increase_across_clock_steps(
     first, second = (contender("thread", other) for other in others)
     tokens = []
     for step in (-10, 5, -STEP_SECONDS, 0):
-        lock = client.FairLock("x")
+        lock = fencedlock.FairLock("x", client=client)
         lock.acquire()
         tokens.append(lock.token)
         for number, waiter in enumerate((first, second), 1):
@@ -142,17 +142,19 @@ def test_a_future_token_is_stored_until_the_clock_passes_it(
         servers += [own_server(), own_server()]
     url = url_of(servers) if len(servers) > 1 else clocked.server.url
     clocked.step(YEAR_SECONDS)
-    with connect(url if use == "quorum" else clocked.server.url).RLock("earlier"):
+    with fencedlock.RLock(
+        "earlier", client=connect(url if use == "quorum" else clocked.server.url)
+    ):
         pass
     clocked.step(0)
     client = connect(url)
     if use == "lifted":  # so that the majority includes the server whose clock was wrong
         servers.pop().kill()
     if use == "permit":
-        with client.Semaphore("x", 2).permit() as permit:
+        with fencedlock.Semaphore("x", 2, client=client).permit() as permit:
             token = permit.token
     else:
-        lock = client.RLock("x")
+        lock = fencedlock.RLock("x", client=client)
         lock.acquire()
         token = lock.token
         if use == "renewed":
@@ -178,12 +180,12 @@ def test_a_new_key_keeps_a_future_token_from_the_clients_floor(
 ) -> None:
     client = connect(clocked.server.url)
     clocked.step(YEAR_SECONDS)
-    with client.RLock("earlier"):
+    with fencedlock.RLock("earlier", client=client):
         pass
     clocked.step(0)
     with clocked.server.client() as raw:
         raw.flushall()
-        with getattr(client, kind)("x"):
+        with getattr(fencedlock, kind)("x", client=client):
             pass
         assert raw.ttl("fencedlock:{x}") > YEAR_SECONDS
 
@@ -205,7 +207,10 @@ def test_a_quorum_lock_stays_exclusive_when_one_clock_jumps_forward(
         monkeypatch.setattr("fencedlock._backends.redis.quorum.votes.BUSY_SECONDS", 0.0)
     others = [own_server() for _ in range(2)]
     url = url_of([clocked.server, *others])
-    lock, competitor = connect(url, ttl=60).FairLock("x"), connect(url, ttl=60).RLock("x")
+    lock, competitor = (
+        fencedlock.FairLock("x", client=connect(url, ttl=60)),
+        fencedlock.RLock("x", client=connect(url, ttl=60)),
+    )
     waiter, alone = contender("thread", connect(url, ttl=60)), connect(others[late].url)
     lock.acquire()
     eventually(lambda: has_all(lock, [clocked.server, *others]))

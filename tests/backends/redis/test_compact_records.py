@@ -71,7 +71,7 @@ def test_the_record_stays_compact_when_the_lock_is_detached_and_attached(
     server: RedisServer, client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def pass_on() -> None:
-        lock = client.RLock(name)
+        lock = fencedlock.RLock(name, client=client)
         lock.acquire()
         with lock.attaching(lock.detach()):
             assert is_compact(server, name)
@@ -85,7 +85,7 @@ def test_a_host_name_that_cannot_fit_is_not_shortened(
     host = POD.rjust(63, "x")
 
     def hold() -> None:
-        with client.RLock(name):
+        with fencedlock.RLock(name, client=client):
             whole = f"{host}/{os.getpid()}/{threading.get_native_id()}"
             assert client.inspect(name).holder == whole
 
@@ -94,7 +94,7 @@ def test_a_host_name_that_cannot_fit_is_not_shortened(
 
 def test_the_label_of_a_candidate_is_not_shortened(client: fencedlock.Client, name: str) -> None:
     address = f"https://{POD}.shop.svc.cluster.local:8443/leader"
-    election = client.Election(name, candidate=address)
+    election = fencedlock.Election(name, candidate=address, client=client)
     with election.campaign():
         leader = election.leader()
         assert leader is not None
@@ -104,5 +104,5 @@ def test_the_label_of_a_candidate_is_not_shortened(client: fencedlock.Client, na
 def test_the_fields_of_a_semaphore_have_short_names(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    with client.Semaphore(name, 2), server.client() as raw:
+    with fencedlock.Semaphore(name, 2, client=client), server.client() as raw:
         assert max(map(len, raw.hkeys(lock_key("fencedlock", name)))) <= 64

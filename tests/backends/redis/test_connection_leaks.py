@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import redis
 
+import fencedlock
 from fencedlock._backends.redis.connections import MAX_CONNECTIONS
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
@@ -74,7 +75,7 @@ def test_an_exception_in_the_connection_class_leaks_no_connection(
     client = connect(redis.Redis(connection_pool=pool), ttl=10, socket_timeout=1)
     monkeypatch.setattr(_Failing, "failure", staticmethod(FAILURES[failure]))
     monkeypatch.setattr(_Failing, "place", place)
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     for _ in range(MAX_CONNECTIONS + 3):
         begun = time.monotonic()
         try:
@@ -87,7 +88,10 @@ def test_an_exception_in_the_connection_class_leaks_no_connection(
     monkeypatch.setattr(_Failing, "place", "")
     with lock:
         pass
-    threads = [threading.Thread(target=visit, args=(client.FairLock(name),)) for _ in range(4)]
+    threads = [
+        threading.Thread(target=visit, args=(fencedlock.FairLock(name, client=client),))
+        for _ in range(4)
+    ]
     with lock:
         for thread in threads:
             thread.start()
@@ -100,7 +104,7 @@ def test_an_exception_in_the_connection_class_leaks_no_connection(
 OUT_OF_FILES = """
 import os, resource, sys, fencedlock
 client = fencedlock.connect(sys.argv[1], ttl=10, socket_timeout=1, outage_timeout=1)
-lock = client.RLock(sys.argv[2])
+lock = fencedlock.RLock(sys.argv[2], client=client)
 if sys.argv[3] == "warm":
     with lock:
         pass
@@ -148,7 +152,7 @@ def handler(*_):
 signal.signal(signal.SIGALRM, handler)
 draw = random.Random(int(sys.argv[3]))
 client = fencedlock.connect(sys.argv[1], ttl=10)
-lock = client.RLock(sys.argv[2])
+lock = fencedlock.RLock(sys.argv[2], client=client)
 with lock: pass
 hits, until = 0, time.monotonic() + 30
 while hits < 150 and time.monotonic() < until:
@@ -171,7 +175,7 @@ while hits < 150 and time.monotonic() < until:
         except fencedlock.LockLostError:
             pass
 assert hits >= 20, hits
-assert client.RLock(sys.argv[2] + "/other").acquire(timeout=3)
+assert fencedlock.RLock(sys.argv[2] + "/other", client=client).acquire(timeout=3)
 client.close()
 print("works", flush=True)
 """

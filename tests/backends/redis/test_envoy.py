@@ -33,7 +33,7 @@ def acquire(way: str, client: fencedlock.Client, name: str) -> None:
     if way == "task":
         asyncio.run(in_task())
     else:
-        with client.Lock(name):
+        with fencedlock.Lock(name, client=client):
             pass
 
 

@@ -93,7 +93,7 @@ def test_guessed_notifications_do_not_grant_the_lock_or_raise_tokens(
     holding, waiting = connect(server.url, ttl=10), connect(server.url, ttl=10)
     waiter = contender("thread", waiting)
     waiter.ask("make", "job", cls)
-    lock = holding.FairLock("job")
+    lock = fencedlock.FairLock("job", client=holding)
     lock.acquire()
     waiter.tell("acquire", "job", timeout=60)
     eventually(lambda: lock.info().waiters and server.hears(waiting.id))
@@ -157,7 +157,7 @@ def test_notifications_do_not_reveal_the_id_of_a_waiting_claim(
     holding = connect(server.url, ttl=10)
     others = [connect(server.url, ttl=ttl) for ttl in (1, 30)]
     hasty, patient = (contender("thread", other) for other in others)
-    lock = holding.FairLock("job")
+    lock = fencedlock.FairLock("job", client=holding)
     lock.acquire()
     for number, waiter in enumerate((hasty, patient), 1):
         waiter.ask("make", "job", "FairLock")
@@ -187,7 +187,7 @@ def test_a_claim_id_is_not_reused_after_a_notification_reveals_it(
     holding, waiting = connect(server.url, ttl=10), connect(wire.url, ttl=10, socket_timeout=0.5)
     waiter = contender("thread", waiting)
     waiter.ask("make", "job", "FairLock", ttl=0.5)
-    with holding.FairLock("job"):
+    with fencedlock.FairLock("job", client=holding):
         waiter.tell("acquire", "job", timeout=60)
         eventually(lambda: holding.inspect("job").waiters)
         wire.reply_rule = lambda reply: HOLD if b"message" in reply and b"/" in reply else None
@@ -195,7 +195,7 @@ def test_a_claim_id_is_not_reused_after_a_notification_reveals_it(
     wire.wait_for(lambda: bool(wire.held_replies))  # granted, but the waiter can't learn of it
     (message,) = eventually(evil.listen)
     eventually(lambda: not holding.inspect("job").locked)  # the grant has expired
-    lock = holding.FairLock("job")
+    lock = fencedlock.FairLock("job", client=holding)
     with lock as token:
         wire.rule = lambda request: None
         wire.reply_rule = lambda reply: None

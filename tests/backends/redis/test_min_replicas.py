@@ -54,7 +54,7 @@ def test_acquire_fails_and_cleans_up_if_too_few_replicas_confirm(
     # Report the first error. The last retries may leave a healthy replica too little time.
     monkeypatch.setattr(retries, "SHORT_SECONDS", math.inf)
     client = connect(f"{master.url}?min_replicas=2", ttl=600, socket_timeout=2, outage_timeout=1)
-    lock = client.RLock("x")
+    lock = fencedlock.RLock("x", client=client)
     with lock.within(60):
         lock.renew()
     for replica in replicas[:frozen]:
@@ -79,7 +79,10 @@ def test_detach_and_release_with_keep_wait_for_replicas(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     client = connect(master.url, min_replicas=2, ttl=30, socket_timeout=2)
-    detached, kept = client.RLock("detached"), client.RLock("kept")
+    detached, kept = (
+        fencedlock.RLock("detached", client=client),
+        fencedlock.RLock("kept", client=client),
+    )
     detached.acquire()
     kept.acquire()
     replicas[0].freeze()
@@ -92,11 +95,15 @@ def test_detach_and_release_with_keep_wait_for_replicas(
 
 def _prepare(operation: str, client: fencedlock.Client, name: str) -> Callable[[], object]:
     """Bring a lock into the state that the operation needs, and return the operation."""
-    lock = client.RLock(name)
+    lock = fencedlock.RLock(name, client=client)
     if operation == "raise_floor":
         return partial(client.raise_floor, FencingToken(name, 2**52))
     if operation in ("acquire", "permit"):
-        return lock.acquire if operation == "acquire" else client.Semaphore(name, 2).acquire
+        return (
+            lock.acquire
+            if operation == "acquire"
+            else fencedlock.Semaphore(name, 2, client=client).acquire
+        )
     assert lock.acquire(timeout=60)
     if operation == "attach":
         return partial(lock.attach, lock.detach())
@@ -161,7 +168,7 @@ def test_an_acquisition_is_retried_when_the_master_becomes_a_replica(
 ) -> None:
     wire = proxy(master)
     client = connect(wire.url, min_replicas=1, socket_timeout=60, ttl=200)
-    with client.RLock("earlier"):
+    with fencedlock.RLock("earlier", client=client):
         pass
     with replicas[0].client() as promoted, replicas[1].client() as other:
         promoted.config_set("repl-diskless-sync-delay", "0")
@@ -170,7 +177,7 @@ def test_an_acquisition_is_retried_when_the_master_becomes_a_replica(
     wire.switch(replicas[0].port)
 
     def visit() -> None:
-        with client.RLock("x"):
+        with fencedlock.RLock("x", client=client):
             pass
 
     with master.client() as raw, ThreadPoolExecutor() as threads:
@@ -189,7 +196,7 @@ def test_an_unconfirmed_renewal_does_not_extend_the_deadline(
 ) -> None:
     """Otherwise a replica that takes over could grant the lock before the holder's deadline."""
     client = connect(master.url, min_replicas=1, ttl=TTL_SECONDS)
-    lock = client.RLock("x")
+    lock = fencedlock.RLock("x", client=client)
     lock.acquire()
     for replica in replicas:
         replica.freeze()
@@ -204,7 +211,7 @@ def test_a_hand_off_waits_for_replicas(
     client = connect(master.url, min_replicas=2)
     waiter = contender("process", client)
     waiter.ask("make", "x", "FairLock")
-    lock = client.FairLock("x")
+    lock = fencedlock.FairLock("x", client=client)
     with lock:
         waiter.tell("acquire", "x")
         eventually(lambda: client.inspect("x").waiters)
@@ -245,7 +252,7 @@ def test_lock_delay_applies_to_a_hand_off(
     client = connect(master.url, lock_delay=100, ttl=10)
     waiter = contender("process", client)
     waiter.ask("make", "x", "FairLock")
-    with client.FairLock("x"):
+    with fencedlock.FairLock("x", client=client):
         waiter.tell("acquire", "x")
         eventually(lambda: client.inspect("x").waiters)
     assert waiter.answer() is True

@@ -33,9 +33,9 @@ with eval(sys.argv[2]):
 """
 
 HOLDS = {
-    "lock": "client.FairLock('x')",
-    "permit": "client.Semaphore('x', 1).permit()",
-    "writer": "client.RWLock('x').write",
+    "lock": "fencedlock.FairLock('x', client=client)",
+    "permit": "fencedlock.Semaphore('x', 1, client=client).permit()",
+    "writer": "fencedlock.RWLock('x', client=client).write",
 }
 
 

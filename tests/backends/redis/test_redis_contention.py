@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import fencedlock
 from tests.support.fixture_types import Connect, NewRedis
 
 
@@ -22,7 +23,7 @@ def test_release_skips_a_dead_clients_waiters_in_few_commands(
     cls: str, own_server: NewRedis, connect: Connect
 ) -> None:
     server = own_server()
-    lock = getattr(connect(server.url, ttl=600), cls)("x")
+    lock = getattr(fencedlock, cls)("x", client=connect(server.url, ttl=600))
     permit_request = "1,1, " if cls == "Semaphore" else ""
     with server.client() as raw:
         lock.acquire()
@@ -40,7 +41,7 @@ def test_semaphore_metadata_stays_small_with_many_permits_held(
     own_server: NewRedis, connect: Connect
 ) -> None:
     server = own_server()
-    semaphore = connect(server.url, ttl=600).Semaphore("x", 10_000)
+    semaphore = fencedlock.Semaphore("x", 10_000, client=connect(server.url, ttl=600))
     with server.client() as raw, ExitStack() as stack:
         for _ in range(5):
             stack.enter_context(semaphore.permit(1000))
@@ -53,7 +54,7 @@ def test_election_leader_needs_few_commands_despite_a_long_queue(
     own_server: NewRedis, connect: Connect
 ) -> None:
     server = own_server()
-    election = connect(server.url, ttl=600).Election("x")
+    election = fencedlock.Election("x", client=connect(server.url, ttl=600))
     with server.client() as raw, election.campaign():
         raw.zadd("fencedlock:{x}:queue", {f"c/1/{n} 10000 0 30000ms host": n for n in range(500)})
         assert commands_of(raw, election.leader) < 20

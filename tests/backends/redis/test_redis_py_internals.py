@@ -96,5 +96,5 @@ def test_a_missing_parser_is_reported_before_a_lock_is_requested(
 
     pool = redis.ConnectionPool(connection_class=WithoutParser, port=server.port)
     with pytest.raises(fencedlock.BackendMisconfiguredError, match=r"WithoutParser.*_parser"):
-        connect(redis.Redis(connection_pool=pool)).RLock(name).acquire(timeout=5)
-    assert not connect(server.url).RLock(name).locked()
+        fencedlock.RLock(name, client=connect(redis.Redis(connection_pool=pool))).acquire(timeout=5)
+    assert not fencedlock.RLock(name, client=connect(server.url)).locked()

@@ -20,7 +20,10 @@ def test_release_with_keep_works_at_maxmemory(
     waits: bool, own_server: Callable[..., Any], connect: Callable[..., Any], name: str
 ) -> None:
     server = own_server()
-    lock, other = connect(server.url, ttl=60).RLock(name), connect(server.url, ttl=60)
+    lock, other = (
+        fencedlock.RLock(name, client=connect(server.url, ttl=60)),
+        connect(server.url, ttl=60),
+    )
     lock.acquire()
     with server.client() as raw:
         if waits:
@@ -30,16 +33,16 @@ def test_release_with_keep_works_at_maxmemory(
         assert raw.hget(f"fencedlock:{{{name}}}", "owner") == b"kept"
         assert 590 < other.inspect(name).remaining <= 600
         raw.config_set("maxmemory", "0")
-    assert other.RLock(name).acquire(timeout=0) is False
+    assert fencedlock.RLock(name, client=other).acquire(timeout=0) is False
     assert other.force_release(name) is not None
-    with other.RLock(name):
+    with fencedlock.RLock(name, client=other):
         assert other.inspect(name).owner != "kept"
 
 
 def test_release_with_keep_notifies_the_first_reachable_waiter(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    lock, key = client.RLock(name), f"fencedlock:{{{name}}}"
+    lock, key = fencedlock.RLock(name, client=client), f"fencedlock:{{{name}}}"
     lock.acquire()
     with server.client() as raw, raw.pubsub() as ears:
         seconds, _ = raw.time()
@@ -58,7 +61,7 @@ def test_release_with_keep_notifies_the_first_reachable_waiter(
 def test_release_with_keep_raises_lock_lost_error_if_the_token_differs(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    lock, key = client.RLock(name), f"fencedlock:{{{name}}}"
+    lock, key = fencedlock.RLock(name, client=client), f"fencedlock:{{{name}}}"
     lock.acquire()
     with server.client() as raw:
         raw.hset(key, "token", str(int(lock.token) + 1))
@@ -73,20 +76,22 @@ def test_the_key_outlives_token_memory_if_the_lease_is_longer(
 ) -> None:
     """Otherwise the lock would become free before its lease expires."""
     client, patient = connect(server.url, token_memory=60), connect(server.url, ttl=900)
-    kept, detached, renewed = (client.RLock(f"{name}/{number}") for number in range(3))
+    kept, detached, renewed = (
+        fencedlock.RLock(f"{name}/{number}", client=client) for number in range(3)
+    )
     for lock in (kept, detached, renewed):
         lock.acquire()
     kept.release(keep=600)
     secret = detached.detach(ttl=600)
     renewed.renew(ttl=600)
     client.raise_floor(fencedlock.FencingToken(kept.name, time.time_ns() // 1000 + 10**9))
-    with server.client() as raw, patient.RLock(f"{name}/3") as token:
+    with server.client() as raw, fencedlock.RLock(f"{name}/3", client=patient) as token:
         for each in (kept.name, detached.name, renewed.name, token.lock):
             assert raw.pttl(f"fencedlock:{{{each}}}") > 500_000
     renewed.release()
     attached(client, secret, detached.name).release()
     with pytest.raises(fencedlock.ConfigurationError, match="forget who holds"):
-        client.RLock(name, ttl=600)
+        fencedlock.RLock(name, ttl=600, client=client)
     with pytest.raises(fencedlock.ConfigurationError, match="forget who holds"):
         connect(server.url, token_memory=60, ttl=600)
 
@@ -94,7 +99,7 @@ def test_the_key_outlives_token_memory_if_the_lease_is_longer(
 def test_the_key_does_not_expire_before_the_keep_time_ends(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    lock, key, day = client.RLock(name), f"fencedlock:{{{name}}}", 24 * 3600
+    lock, key, day = fencedlock.RLock(name, client=client), f"fencedlock:{{{name}}}", 24 * 3600
     lock.acquire()
     with server.client() as raw:
         raw.expire(key, 7 * day)  # as if nearly a day had passed since the period's first grant

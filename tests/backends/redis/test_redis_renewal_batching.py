@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import fencedlock
 from tests.support.fixture_types import Connect, NewProxy
 from tests.support.proxy import Proxy
 from tests.support.servers import RedisServer
@@ -15,7 +16,7 @@ def test_renewals_due_at_about_the_same_time_are_batched(
 ) -> None:
     wire = proxy(server)
     crowd = connect(wire.url, ttl=6)
-    locks = [crowd.RLock(f"{name}/{number}") for number in range(20)]
+    locks = [fencedlock.RLock(f"{name}/{number}", client=crowd) for number in range(20)]
     for lock in locks:
         assert lock.acquire()
         time.sleep(0.005)  # so that each renewal is due at a different time

@@ -43,7 +43,10 @@ def test_only_the_doctor_warns_of_a_missing_append_only_file(client: fencedlock.
 
 def test_a_warning_on_stderr_names_the_library_and_the_server(own_server: NewRedis) -> None:
     server = own_server(maxmemory_policy="volatile-ttl")
-    program = "import sys, fencedlock\nwith fencedlock.connect(sys.argv[1]).RLock('x'): input()"
+    program = (
+        "import sys, fencedlock\n"
+        "with fencedlock.RLock('x', client=fencedlock.connect(sys.argv[1])): input()"
+    )
     command = [sys.executable, "-c", program, user(server, "-config")]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:

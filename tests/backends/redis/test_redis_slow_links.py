@@ -83,10 +83,10 @@ def test_renewals_do_not_queue_behind_the_requests_of_waiters(
 ) -> None:
     links = [proxy(own_server()) for _ in range(servers)]
     client = connect(url_of(*links), ttl=300, socket_timeout=60)
-    held = client.Lock("held", ttl=4)
+    held = fencedlock.Lock("held", ttl=4, client=client)
 
     def use(name: str) -> None:
-        with client.Lock(name):
+        with fencedlock.Lock(name, client=client):
             pass
 
     def renewals() -> int:
@@ -112,7 +112,7 @@ def test_a_distant_quorum_grants_a_lock(
     own_server: NewRedis, distant: NewProxy, connect: Connect
 ) -> None:
     links = [distant(own_server()) for _ in range(3)]
-    lock = connect(url_of(*links)).Lock("x")
+    lock = fencedlock.Lock("x", client=connect(url_of(*links)))
     assert lock.acquire(timeout=15)
     lock.renew()
     lock.release()
@@ -142,6 +142,6 @@ def test_a_client_finds_the_new_master_of_a_distant_cluster(
         master.kill()
         with replica.node_client() as raw:
             raw.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
-        lock = client.Lock("x")
+        lock = fencedlock.Lock("x", client=client)
         assert lock.acquire(timeout=20)
         lock.release()

@@ -19,7 +19,7 @@ def test_tls_works_with_ssl_ca_certs(
 ) -> None:
     _, port, authority = tls
     client = connect(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}", ttl=10)
-    waiter, lock = contender("thread", client), client.FairLock("x")
+    waiter, lock = contender("thread", client), fencedlock.FairLock("x", client=client)
     with lock:
         waiter.tell("acquire", "x")
         eventually(lambda: lock.info().waiters)
@@ -42,7 +42,9 @@ def test_an_untrusted_certificate_raises_at_once(
     url: str, words: str, call: str, tls: tuple[RedisServer, int, Path], connect: Connect
 ) -> None:
     server, port, authority = tls
-    lock = connect(url.format(tls=port, plain=server.port, authority=authority), ttl=30).RLock("x")
+    lock = fencedlock.RLock(
+        "x", client=connect(url.format(tls=port, plain=server.port, authority=authority), ttl=30)
+    )
     ways: dict[str, dict[str, Any]] = {
         "acquire": {},
         "try": {"blocking": False},
@@ -69,5 +71,5 @@ def test_a_tls_mismatch_error_suggests_the_right_scheme(
     server, port, _ = tls
     client = connect(url.format(tls=port, plain=server.port), ttl=30, socket_timeout=0.5)
     with pytest.raises(fencedlock.BackendError, match=words) as caught:
-        client.RLock("x").acquire(False)
+        fencedlock.RLock("x", client=client).acquire(False)
     assert "password" not in str(caught.value)

@@ -70,8 +70,8 @@ def test_a_holder_and_a_waiter_survive_a_failover_within_the_lease(
         connect(service.url, ttl=TTL_SECONDS),
         contender("thread", connect(service.url, ttl=TTL_SECONDS)),
     )
-    lock = holder.FairLock("x")
-    with holder.RLock("other"):
+    lock = fencedlock.FairLock("x", client=holder)
+    with fencedlock.RLock("other", client=holder):
         pass
     lock.acquire()
     waiter.ask("make", "x", "FairLock")
@@ -100,7 +100,9 @@ def test_release_of_an_unreplicated_hold_raises_lock_lost_error(
     service: SentinelService, connect: Connect
 ) -> None:
     """Its grant was not replicated. Another client has held and released the lock meanwhile."""
-    lock, other = (connect(service.url, ttl=TTL_SECONDS).RLock("x") for _ in range(2))
+    lock, other = (
+        fencedlock.RLock("x", client=connect(service.url, ttl=TTL_SECONDS)) for _ in range(2)
+    )
     with lock as first:
         pass
     wait_for_replicas(service.master, 2)
@@ -127,14 +129,14 @@ def test_release_of_an_unreplicated_hold_raises_lock_lost_error(
 @pytest.mark.slow
 def test_an_outdated_sentinel_is_ignored(service: SentinelService, connect: Connect) -> None:
     behind = service.sentinels[2]
-    with connect(service.url).RLock("x"):
+    with fencedlock.RLock("x", client=connect(service.url)):
         pass
     behind.freeze()
     before = service.master
     service.fail_over()
     after = service.wait_for_another(before)
     behind.thaw()
-    with connect(service.url).RLock("x") as token, after.client() as raw:
+    with fencedlock.RLock("x", client=connect(service.url)) as token, after.client() as raw:
         assert int(raw.hget("fencedlock:{x}", "token") or 0) == int(token)
 
 
@@ -145,11 +147,11 @@ def test_a_master_for_client_object_follows_a_failover(
     hosts = [("127.0.0.1", sentinel.port) for sentinel in service.sentinels]
     sentinel = redis.sentinel.Sentinel(hosts)
     client = connect(sentinel.master_for(service.name))
-    with client.RLock("x"):
+    with fencedlock.RLock("x", client=client):
         before = service.master
         service.fail_over()
         service.wait_for_another(before)
-        with client.RLock("y"):
+        with fencedlock.RLock("y", client=client):
             pass
     with pytest.raises(ConfigurationError, match="master_for"):
         connect(sentinel.slave_for(service.name))
@@ -175,7 +177,7 @@ def test_an_unknown_service_name_raises_backend_misconfigured_error(
 ) -> None:
     url = service.url.replace(f"/{service.name}/", "/others/")
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="no master called 'others'"):
-        connect(url).RLock("x").acquire()
+        fencedlock.RLock("x", client=connect(url)).acquire()
 
 
 def test_closing_leaves_no_connection_to_a_sentinel(
@@ -192,7 +194,7 @@ def test_closing_leaves_no_connection_to_a_sentinel(
         return found
 
     client = connect(f"{service.url}?sentinel_client_name={label}")
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         assert connections()
     client.close()
     eventually(lambda: not connections(), 20)
@@ -201,7 +203,7 @@ def test_closing_leaves_no_connection_to_a_sentinel(
 def test_unreachable_sentinels_raise_backend_unavailable_error(connect: Connect) -> None:
     client = connect("redis+sentinel://127.0.0.1:1,127.0.0.1:2/locks", outage_timeout=0.3)
     with pytest.raises(fencedlock.BackendUnavailableError, match="no sentinel of locks"):
-        client.RLock("x").acquire()
+        fencedlock.RLock("x", client=client).acquire()
 
 
 @pytest.mark.parametrize(
@@ -246,7 +248,7 @@ def test_reconfigured_sentinels_are_trusted_after_a_delay(
     service.fail_over()
     now = service.wait_for_another(before)
     eventually(service.is_settled, 60)
-    with client.RLock("x"):
+    with fencedlock.RLock("x", client=client):
         pass
     # This comes first, because any sentinel would turn the former master into a replica again.
     tell_sentinels(service, "REMOVE", service.name)
@@ -260,7 +262,7 @@ def test_reconfigured_sentinels_are_trusted_after_a_delay(
     # Messages of the sentinels about the earlier master travel to replicas, perhaps late.
     wait_for_replicas(before, 2)
     tell_sentinels(service, "MONITOR", service.name, "127.0.0.1", str(before.port), "2")
-    with client.RLock("x"), before.client() as raw:
+    with fencedlock.RLock("x", client=client), before.client() as raw:
         assert now is not before
         assert raw.exists("fencedlock:{x}")
 

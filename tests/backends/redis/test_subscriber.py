@@ -39,13 +39,14 @@ def test_a_thousand_waiters_need_two_threads_and_two_connections(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd = connect(f"{server.url}?client_name=crowd", ttl=30)
-    holds = [client.RLock(f"{name}/{number}") for number in range(1000)]
+    holds = [fencedlock.RLock(f"{name}/{number}", client=client) for number in range(1000)]
     for hold in holds:
         hold.acquire()
     with server.client() as raw:
         threads_before = threading.active_count()
         waiters = [
-            threading.Thread(target=visit, args=(crowd.FairLock(hold.name),)) for hold in holds
+            threading.Thread(target=visit, args=(fencedlock.FairLock(hold.name, client=crowd),))
+            for hold in holds
         ]
         for waiter in waiters:
             waiter.start()
@@ -70,7 +71,7 @@ def test_the_subscriber_is_drained_while_there_are_no_waiters(
     """A node of a cluster also sends each message to the client's subscribers at other nodes."""
     idle = connect(server.url)
     waiter = contender("thread", idle)
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         queue_up(client, name, waiter)
     assert waiter.answer() is True
     waiter.ask("release", name)
@@ -90,7 +91,7 @@ def test_the_subscriber_is_drained_while_there_are_no_waiters(
 
 FORKING = """
 import os, sys, threading, time, fencedlock
-lock = fencedlock.connect(sys.argv[1]).FairLock(sys.argv[2])
+lock = fencedlock.FairLock(sys.argv[2], client=fencedlock.connect(sys.argv[1]))
 threading.Thread(target=lock.acquire, daemon=True).start()
 sys.stdin.readline()
 if os.fork() == 0:
@@ -104,7 +105,7 @@ time.sleep(60)
 def test_a_forked_child_does_not_keep_its_dead_parents_subscriber(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         command = [sys.executable, "-W", "ignore", "-c", FORKING, server.url, name]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -138,7 +139,7 @@ def test_a_grant_that_races_with_a_timeout_goes_to_the_next_waiter(
     next_one.ask("make", name, "FairLock")
     # The notification is held back, so it comes too late.
     wire.reply_rule = lambda reply: HOLD if b"message" in reply else None
-    with client.FairLock(name):
+    with fencedlock.FairLock(name, client=client):
         late.tell("acquire", name, timeout=1)
         eventually(lambda: len(client.inspect(name).waiters) == 1)
         next_one.tell("acquire", name)
@@ -161,14 +162,17 @@ def test_another_waiter_reads_the_subscriber_when_the_reader_leaves(
     leaves: str, server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd, cancellation = connect(server.url, ttl=30), fencedlock.Cancellation()
-    first, second = client.RLock(f"{name}/first"), client.RLock(f"{name}/second")
+    first, second = (
+        fencedlock.RLock(f"{name}/first", client=client),
+        fencedlock.RLock(f"{name}/second", client=client),
+    )
     first.acquire()
     second.acquire()
     ends: list[str] = []
 
     def read() -> None:
         try:
-            lock = crowd.RLock(first.name)
+            lock = fencedlock.RLock(first.name, client=crowd)
             if lock.acquire(timeout=0.5 if leaves == "out of time" else 60, cancel=cancellation):
                 lock.release()
                 ends.append("granted")
@@ -179,7 +183,10 @@ def test_another_waiter_reads_the_subscriber_when_the_reader_leaves(
 
     reader, sleepers = (
         threading.Thread(target=read),
-        [threading.Thread(target=visit, args=(crowd.FairLock(second.name),)) for _ in range(3)],
+        [
+            threading.Thread(target=visit, args=(fencedlock.FairLock(second.name, client=crowd),))
+            for _ in range(3)
+        ],
     )
     reader.start()
     eventually(lambda: client.inspect(first.name).waiters)
@@ -211,8 +218,8 @@ def test_a_subscriber_closed_while_idle_is_reopened_for_the_next_waiter(
     with server.client() as raw:
         eventually(lambda: raw.pubsub_numsub(channel)[0][1] == 1)
         raw.client_kill_filter(_type="pubsub")
-        with client.RLock(name):
-            waiter = threading.Thread(target=visit, args=(late.RLock(name),))
+        with fencedlock.RLock(name, client=client):
+            waiter = threading.Thread(target=visit, args=(fencedlock.RLock(name, client=late),))
             waiter.start()
             eventually(
                 lambda: client.inspect(name).waiters and raw.pubsub_numsub(channel)[0][1] == 1
@@ -226,10 +233,10 @@ SIGNALLED = """
 import signal, sys, fencedlock
 client = fencedlock.connect(sys.argv[1], ttl=30)
 def handle(*_):
-    with client.RLock(sys.argv[2] + "/inner"):
+    with fencedlock.RLock(sys.argv[2] + "/inner", client=client):
         print("inner", flush=True)
 signal.signal(signal.SIGUSR1, handle)
-with client.RLock(sys.argv[2] + "/outer"):
+with fencedlock.RLock(sys.argv[2] + "/outer", client=client):
     print("outer", flush=True)
 """
 
@@ -237,7 +244,10 @@ with client.RLock(sys.argv[2] + "/outer"):
 def test_a_signal_handler_can_acquire_while_its_thread_is_the_reader(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
-    outer, inner = client.RLock(f"{name}/outer"), client.RLock(f"{name}/inner")
+    outer, inner = (
+        fencedlock.RLock(f"{name}/outer", client=client),
+        fencedlock.RLock(f"{name}/inner", client=client),
+    )
     outer.acquire()
     inner.acquire()
     command = [sys.executable, "-W", "ignore", "-c", SIGNALLED, server.url, name]
@@ -266,9 +276,9 @@ def test_a_waiter_recovers_a_missed_hand_off_after_reconnecting(
     monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 60.0)
     wire = proxy(server)
     far = connect(wire.url, ttl=60)
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     lock.acquire()
-    waiter = threading.Thread(target=visit, args=(far.FairLock(name),))
+    waiter = threading.Thread(target=visit, args=(fencedlock.FairLock(name, client=far),))
     waiter.start()
     # Wait until the waiter has the response that it is queued. If the connection were cut before
     # this response, the waiter would retry and take the lock at once.
@@ -400,8 +410,13 @@ def test_a_sleeping_thread_takes_over_from_an_interrupted_reader(
     monkeypatch.setattr("fencedlock._backends.redis.subscriber.SILENCE_SECONDS", 3600.0)
     backend: Any = client._state.backend
     subscriber = backend._subscriber
-    with connect(server.url).RLock(name):
-        eventually(lambda: not client.RLock(name).acquire(timeout=0.05) and subscriber.is_open)
+    with fencedlock.RLock(name, client=connect(server.url)):
+        eventually(
+            lambda: (
+                not fencedlock.RLock(name, client=client).acquire(timeout=0.05)
+                and subscriber.is_open
+            )
+        )
 
     def follow(reader: _Reader, sleeper: _Sleeper) -> None:
         reader.may_follow.get()
@@ -446,8 +461,8 @@ def test_a_signal_handler_can_acquire_in_the_middle_of_a_notification(
         _, port, authority = request.getfixturevalue("tls")
         url = f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}"
     client = connect(url, ttl=600)
-    lock = client.FairLock(name)
-    theirs = connect(url, ttl=600).FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
+    theirs = fencedlock.FairLock(name, client=connect(url, ttl=600))
     backend: Any = client._state.backend
     client._state.listen(60)
     stream = eventually(lambda: backend._subscriber._stream)

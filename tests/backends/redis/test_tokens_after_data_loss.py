@@ -21,18 +21,18 @@ def test_tokens_increase_across_flushall_and_restart(
 ) -> None:
     server = own_server()
     client, stranger = connect(server.url), connect(server.url)
-    lock = client.RLock("x")
+    lock = fencedlock.RLock("x", client=client)
     with lock as first:
         pass
     with server.client() as raw:
         raw.flushall()  # while free
-        with stranger.RLock("x") as second:
+        with fencedlock.RLock("x", client=stranger) as second:
             assert second > first
         lock.acquire()
         third = lock.token
         assert third > second
         raw.flushall()  # while held
-    with stranger.RLock("x") as fourth:
+    with fencedlock.RLock("x", client=stranger) as fourth:
         assert fourth > third
     with pytest.raises(fencedlock.LockLostError):
         lock.release()
@@ -54,10 +54,10 @@ def test_tokens_do_not_fall_below_what_the_client_has_seen(
     ahead = int((time.time() + 3600) * 1e6)
     with server.client() as raw:
         raw.hset("fencedlock:{x}", "token", ahead)
-        with client.RLock("x") as before:
+        with fencedlock.RLock("x", client=client) as before:
             assert int(before) >= ahead + 16
         raw.flushall()
-    with client.RLock("x") as after:
+    with fencedlock.RLock("x", client=client) as after:
         assert after > before
 
 
@@ -66,7 +66,7 @@ def test_reconnecting_raises_the_floor_only_to_the_server_clock(
     bound: str, server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     """A bound is too high after a slow first response, or after the clock was set back."""
-    with client.RLock(name):
+    with fencedlock.RLock(name, client=client):
         pass
     backend: Any = client._state.backend
     setattr(backend, bound, getattr(backend, bound) + 3600 * 10**6)
@@ -84,7 +84,11 @@ def test_a_repeated_release_reports_a_grant_that_the_server_has_rolled_back(
     """A snapshot or a lagging replica has clean releases from before and after the lost hold."""
 
     def lock_of(client: fencedlock.Client) -> Any:
-        return client.Lock(name) if kind == "Lock" else client.Semaphore(name, 1).permit()
+        return (
+            fencedlock.Lock(name, client=client)
+            if kind == "Lock"
+            else fencedlock.Semaphore(name, 1, client=client).permit()
+        )
 
     wire = proxy(server)
     held = lock_of(connect(wire.url, ttl=600))
@@ -111,16 +115,16 @@ def test_a_raised_floor_survives_many_new_names_and_a_loss_of_data(
     server = own_server()
     client = connect(server.url)
     client.raise_floor(fencedlock.FencingToken("raised", 2**52))
-    with client.RLock("raised") as before:
+    with fencedlock.RLock("raised", client=client) as before:
         pass
     ahead = int((time.time() + 3600) * 1e6)
     with server.client() as raw:
         raw.hset("fencedlock:high-water", "token", ahead)  # as after the clock was set back
         for number in range(100):
-            with client.RLock(f"order/{number}") as token:
+            with fencedlock.RLock(f"order/{number}", client=client) as token:
                 assert ahead < int(token) < 2**52
         raw.flushall()
     backend: Any = client._state.backend
     assert len(backend.floors.of_lifted) <= 20
-    with client.RLock("raised") as after:
+    with fencedlock.RLock("raised", client=client) as after:
         assert after > before

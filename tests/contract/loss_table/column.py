@@ -144,7 +144,7 @@ class Column:
     def take_away(self, holder: Holder) -> None:
         """Release the holder's lock by force, and let a rival acquire it."""
         assert self._operator.force_release(holder.name), holder.way
-        self._rivals[holder.name] = self._operator.Lock(holder.name)
+        self._rivals[holder.name] = fencedlock.Lock(holder.name, client=self._operator)
         assert self._rivals[holder.name].acquire(timeout=PATIENCE_SECONDS), holder.way
 
     def release_rivals(self) -> None:

@@ -46,14 +46,14 @@ Make = Callable[[int, str], Lock]
 
 def ours(scheme: str, kind: str, port: int, name: str) -> Lock:
     client = fencedlock.connect(f"{scheme}://127.0.0.1:{port}", ttl=LEASE_SECONDS)
-    lock = getattr(client, kind)(name)
+    lock = getattr(fencedlock, kind)(name, client=client)
     return Lock(lock.acquire, lock.release, partial(lock.acquire, False))
 
 
 def on_quorum(ports: Sequence[int], name: str) -> Lock:
     hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
     url = f"redis+quorum://{hosts}/0?quarantine=0"
-    lock = fencedlock.connect(url, ttl=LEASE_SECONDS).RLock(name)
+    lock = fencedlock.RLock(name, client=fencedlock.connect(url, ttl=LEASE_SECONDS))
     return Lock(lock.acquire, lock.release)
 
 
@@ -250,7 +250,9 @@ ETCD_WIRE = "two bare transactions"
 
 
 def permits(port: int, name: str) -> Lock:
-    semaphore = fencedlock.connect(f"redis://127.0.0.1:{port}").Semaphore(name, 4)
+    semaphore = fencedlock.Semaphore(
+        name, 4, client=fencedlock.connect(f"redis://127.0.0.1:{port}")
+    )
     return Lock(semaphore.acquire, semaphore.release)
 
 

@@ -59,7 +59,7 @@ def processes(
             acquire, release = lock_service(url, name)
         else:
             arguments = (name, 4) if kind == "Semaphore" else (name,)
-            lock = getattr(fencedlock.connect(url), kind)(*arguments)
+            lock = getattr(fencedlock, kind)(*arguments, client=fencedlock.connect(url))
             acquire, release = lock.acquire, lock.release
         acquire()
         release()
@@ -109,7 +109,7 @@ def tasks(url: str, name: str, kind: str, count: int, section: float, seconds: f
 def hold_all(url: str, name: str) -> Figures:
     """Hold all 100 permits until a line is read. Return how long it takes until others hold."""
     client = fencedlock.connect(url)
-    with client.Semaphore(name, 100).permit(100):
+    with fencedlock.Semaphore(name, 100, client=client).permit(100):
         begin()
         sys.stdin.readline()
         released_at = time.perf_counter()
@@ -121,7 +121,7 @@ def hold_all(url: str, name: str) -> Figures:
 def permit_beside(url: str, name: str, holders: int) -> Figures:
     """Take one more permit, and be refused two, beside so many holders."""
     client = fencedlock.connect(url, ttl=3600)
-    semaphore = client.Semaphore(name, holders + 1)
+    semaphore = fencedlock.Semaphore(name, holders + 1, client=client)
     for _ in range(200):  # a new name takes the general path at first
         with semaphore:
             pass

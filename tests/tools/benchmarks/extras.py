@@ -76,14 +76,14 @@ def measure(url: str, rounds: int) -> list[Table]:
     plain, counted = fencedlock.connect(url), fencedlock.connect(url)
     counted.statistics()
     free = {
-        "RLock": plain.RLock("a"),
-        "with statistics": counted.RLock("b"),
-        "a permit": plain.Semaphore("c", 4),
-        "a reader": plain.RWLock("d").read,
+        "RLock": fencedlock.RLock("a", client=plain),
+        "with statistics": fencedlock.RLock("b", client=counted),
+        "a permit": fencedlock.Semaphore("c", 4, client=plain),
+        "a reader": fencedlock.RWLock("d", client=plain).read,
     }
     here = {
         "threading.RLock": threading.RLock(),
-        "memory://": fencedlock.connect("memory://").RLock("a"),
+        "memory://": fencedlock.RLock("a", client=fencedlock.connect("memory://")),
     }
     run = ("-m", "fencedlock", "run", "--url", url, "x", "--", "true")
     commands = {

@@ -48,13 +48,13 @@ def measure(port: int, server_pid: int, counts: list[int], seconds: float) -> Ta
 
 def _hold(port: int, server_pid: int, count: int, seconds: float, results: Connection) -> None:
     client = fencedlock.connect(f"redis://127.0.0.1:{port}", ttl=LEASE_SECONDS)
-    with client.RLock("warm"):
+    with fencedlock.RLock("warm", client=client):
         pass
     me, server = psutil.Process(), psutil.Process(server_pid)
     gc.collect()
     memory_before = me.memory_info().rss
     begun = time.perf_counter()
-    locks = [client.RLock(f"holds/{number}") for number in range(count)]
+    locks = [fencedlock.RLock(f"holds/{number}", client=client) for number in range(count)]
     for lock in locks:
         lock.acquire()
     acquired_seconds = time.perf_counter() - begun

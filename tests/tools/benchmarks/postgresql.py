@@ -100,7 +100,7 @@ def our_urls(server: Server) -> dict[str, str]:
 
 
 def ours(url: str, name: str) -> Lock:
-    lock = fencedlock.connect(url, ttl=LEASE_SECONDS).RLock(name)
+    lock = fencedlock.RLock(name, client=fencedlock.connect(url, ttl=LEASE_SECONDS))
     return Lock(lock.acquire, lock.release)
 
 
@@ -141,13 +141,13 @@ def free_permit(sizes: Sizes) -> Iterator[Table]:
             fencedlock.connect(our_urls(server)[setting], ttl=3600) as client,
         ):
             locks: dict[str, Any] = {
-                "RLock": client.RLock("lock"),
-                "permit": client.Semaphore("semaphore", 3),
-                "reader": client.RWLock("read").read,
-                "writer": client.RWLock("write").write,
+                "RLock": fencedlock.RLock("lock", client=client),
+                "permit": fencedlock.Semaphore("semaphore", 3, client=client),
+                "reader": fencedlock.RWLock("read", client=client).read,
+                "writer": fencedlock.RWLock("write", client=client).write,
             }
             for holders in (10, 1000):
-                semaphore = client.Semaphore(f"semaphore/{holders}", holders + 1)
+                semaphore = fencedlock.Semaphore(f"semaphore/{holders}", holders + 1, client=client)
                 for _ in range(holders):
                     semaphore.acquire()
                 locks[f"permit beside {holders:,} holders"] = semaphore
@@ -201,7 +201,7 @@ def _grants_a_second(url: str, locks: int, seconds: float) -> float:
         grants = 0
         with fencedlock.connect(url) as client:
             while time.monotonic() < end:
-                with client.FairLock(f"{locks}/{number % locks}"):
+                with fencedlock.FairLock(f"{locks}/{number % locks}", client=client):
                     grants += begin <= time.monotonic() < end
         return grants
 
@@ -378,7 +378,10 @@ def tasks_on_a_semaphore(sizes: Sizes) -> Iterator[Table]:
 def _crowd(
     server: Server, url: str, kind: str, sizes: Sizes, section_seconds: float = 0, periods: int = 4
 ) -> Figures:
-    with fencedlock.connect(server.direct.url) as client, client.RLock("creates the tables"):
+    with (
+        fencedlock.connect(server.direct.url) as client,
+        fencedlock.RLock("creates the tables", client=client),
+    ):
         pass
     arguments = (kind, sizes.tasks, section_seconds, periods * sizes.seconds)
     with crowds.worker("tasks", url, "x", *arguments) as worker:

@@ -19,8 +19,8 @@ _STARTS = {
     ),
     "fencedlock: first acquire and release": (
         "import logging, fencedlock; logging.disable(); lock = "
-        "fencedlock.connect('redis://127.0.0.1:{port}').RLock('start'); lock.acquire(); "
-        "lock.release()"
+        "fencedlock.RLock('start', client=fencedlock.connect('redis://127.0.0.1:{port}')); "
+        "lock.acquire(); lock.release()"
     ),
 }
 

@@ -80,7 +80,7 @@ async def blocking(path: str) -> Make:
     client = fencedlock.connect(f"unix://{path}", ttl=LEASE_SECONDS)
 
     def make(name: str) -> Lock:
-        lock = client.FairLock(name)
+        lock = fencedlock.FairLock(name, client=client)
 
         async def acquire() -> None:
             lock.acquire()

@@ -49,7 +49,7 @@ def measure(port: int, server_pid: int, counts: list[int], seconds: float) -> Ta
 def _row(port: int, server_pid: int, count: int, seconds: float) -> list[str]:
     name = f"waiters/{count}"
     client = fencedlock.connect(f"redis://127.0.0.1:{port}", ttl=LEASE_SECONDS)
-    lock = client.FairLock(name)
+    lock = fencedlock.FairLock(name, client=client)
     lock.acquire()
     raw = redis.Redis(port=port)
     strangers = len(raw.client_list())
@@ -100,7 +100,7 @@ def _wait(port: int, name: str, count: int, results: Connection) -> None:
     turns: list[Turn] = []
 
     def visit() -> None:
-        lock = client.FairLock(name)
+        lock = fencedlock.FairLock(name, client=client)
         while True:
             lock.acquire()
             got = now_seconds()

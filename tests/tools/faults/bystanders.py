@@ -44,7 +44,7 @@ class Bystander:
 
     def take(self, name: str, timeout_seconds: float = PATIENCE_SECONDS) -> bool:
         """Acquire a free lock and keep it. Return False if the servers do not grant it in time."""
-        lock = self._client.Lock(f"{self.name}/{name}")
+        lock = fencedlock.Lock(f"{self.name}/{name}", client=self._client)
         with suppress(fencedlock.BackendUnavailableError):
             if lock.acquire(timeout=timeout_seconds):
                 self._held[name] = lock

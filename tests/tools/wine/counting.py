@@ -24,7 +24,7 @@ def increment(folder: Path, token: fencedlock.FencingToken) -> None:
 def count(url: str, folder: Path, times: int) -> None:
     with fencedlock.connect(url) as client:
         for _ in range(times):
-            with client.FairLock(NAME) as token:
+            with fencedlock.FairLock(NAME, client=client) as token:
                 increment(folder, token)
 
 

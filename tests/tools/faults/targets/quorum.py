@@ -106,7 +106,7 @@ class QuorumTarget(Target):
         """
         for member in self.members:
             with fencedlock.connect(member.url) as client:
-                lock = client.Lock(name)
+                lock = fencedlock.Lock(name, client=client)
                 if lock.acquire(timeout=1):
                     lock.release()
         return super().leftovers(name)
