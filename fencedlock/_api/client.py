@@ -1,29 +1,22 @@
-"""The client: one lock server as a program sees it, and the holds and waits of this process.
-
-This module has the package's only circular imports, because a client creates locks, and a lock
-creates the default client. The methods that create locks therefore import their classes, as those
-of a ``multiprocessing`` context do. See decision 8.
-"""
+"""The client: one lock server as a program sees it, and the holds and waits of this process."""
 
 from __future__ import annotations
 
 # Redis-py imports this module, and a first import in an exit handler fails.
 import concurrent.futures.thread  # noqa: F401
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, NamedTuple, Self, TypedDict, Unpack
+from typing import Any, NamedTuple, Self, TypedDict
 
-import fencedlock
 from fencedlock._backends.urls import parsed, without_password
 from fencedlock._core.backend import BackendFactory
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.checks import checked_name
-from fencedlock._core.claims import BlockableLock, Hold
+from fencedlock._core.claims import BlockableLock
 from fencedlock._core.info import Holder, LockInfo, Waiter, grant_of, tokens_in_use
 from fencedlock._core.wording import who
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -85,9 +78,8 @@ class Client:
     most two background threads and two long-lived connections. The client uses extra threads while
     your callbacks are running, and can use extra connections while requests are in progress.
 
-    Methods such as :meth:`RLock` create locks that use this client, in the style of a
-    ``multiprocessing`` context. Call :meth:`close` when you have finished, or use the client in a
-    ``with`` statement.
+    To use a client, pass it to a lock as ``client=``. Call :meth:`close` when you have finished, or
+    use the client in a ``with`` statement.
 
     Example:
         >>> with fencedlock.connect("memory://") as client:
@@ -118,18 +110,8 @@ class Client:
             ttl=ttl,
             outage_timeout=outage_timeout,
             callbacks=callbacks,
-            bind_to_new_lock=weakref.WeakMethod(self._bind_to_new_lock),
             takes_over=takes_over,
         )
-
-    def _bind_to_new_lock(
-        self, callback: Callable[..., object], hold: Hold
-    ) -> Callable[..., object] | None:
-        """Bind a callback to a new lock object, because the object that acquired is gone."""
-        from fencedlock._api.handle import handle_of
-
-        lock = self.RLock(hold.bound.name)  # The handle does not keep its lock alive.
-        return handle_of(lock).bind_callback(callback, hold)
 
     @property
     def id(self) -> str:
@@ -177,130 +159,6 @@ class Client:
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         # A copy with its own connections and threads would wait for the locks that this one holds.
         return self
-
-    def RLock(self, name: str, **options: Unpack[LockOptions]) -> fencedlock.RLock:  # noqa: N802
-        """Create a :class:`fencedlock.RLock` that uses this client.
-
-        Args:
-            name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A new lock object. The lock is not acquired yet.
-        """
-        self._state.raise_if_closed()
-        from fencedlock._api.locks import RLock
-
-        return RLock(name, client=self, **options)
-
-    def Lock(self, name: str, **options: Unpack[LockOptions]) -> fencedlock.Lock:  # noqa: N802
-        """Create a :class:`fencedlock.Lock` that uses this client.
-
-        Args:
-            name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A new lock object. The lock is not acquired yet.
-        """
-        self._state.raise_if_closed()
-        from fencedlock._api.locks import Lock
-
-        return Lock(name, client=self, **options)
-
-    def FairLock(self, name: str, **options: Unpack[LockOptions]) -> fencedlock.FairLock:  # noqa: N802
-        """Create a :class:`fencedlock.FairLock` that uses this client.
-
-        Args:
-            name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A new lock object. The lock is not acquired yet.
-        """
-        self._state.raise_if_closed()
-        from fencedlock._api.locks import FairLock
-
-        return FairLock(name, client=self, **options)
-
-    def Semaphore(  # noqa: N802
-        self, name: str, value: int = 1, **options: Unpack[LockOptions]
-    ) -> fencedlock.Semaphore:
-        """Create a :class:`fencedlock.Semaphore` that uses this client.
-
-        Args:
-            name: The name of the semaphore.
-            value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A new semaphore object.
-        """
-        self._state.raise_if_closed()
-        from fencedlock._api.semaphore import Semaphore
-
-        return Semaphore(name, value, client=self, **options)
-
-    def BoundedSemaphore(  # noqa: N802
-        self, name: str, value: int = 1, **options: Unpack[LockOptions]
-    ) -> fencedlock.BoundedSemaphore:
-        """Create a :class:`fencedlock.BoundedSemaphore` that uses this client.
-
-        Args:
-            name: The name of the semaphore.
-            value: The number of permits that can be held at the same time. Defaults to 1.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A new semaphore object.
-        """
-        self._state.raise_if_closed()
-        from fencedlock._api.semaphore import BoundedSemaphore
-
-        return BoundedSemaphore(name, value, client=self, **options)
-
-    def RWLock(  # noqa: N802
-        self, name: str, **options: Unpack[LockOptions]
-    ) -> fencedlock.RWLock:
-        """Create a :class:`fencedlock.RWLock` that uses this client.
-
-        Args:
-            name: The name of the lock.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A new read-write lock object.
-        """
-        self._state.raise_if_closed()
-        from fencedlock._api.rwlock import RWLock
-
-        return RWLock(name, client=self, **options)
-
-    def Election(  # noqa: N802
-        self, name: str, *, candidate: str = "", **options: Unpack[LockOptions]
-    ) -> fencedlock.Election:
-        """Create a :class:`fencedlock.Election` that uses this client.
-
-        Args:
-            name: The name of the election.
-            candidate: A label that other instances see, such as this instance's address. By
-                default, they see its host name, process ID and thread ID.
-            **options: Any of ``ttl``, ``max_hold``, ``on_lost`` and ``raise_on_release_error``.
-                See :class:`fencedlock.RLock`.
-
-        Returns:
-            A new election object, which is not campaigning yet.
-        """
-        self._state.raise_if_closed()
-        from fencedlock._api.election import Election
-
-        return Election(name, candidate=candidate, client=self, **options)
 
     def statistics(self, groups: Iterable[str] = ()) -> Statistics:
         """Start collecting metrics for this client's locks, and return them.

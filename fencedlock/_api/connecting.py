@@ -189,9 +189,10 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             ``on_lost`` of its own. Defaults to None.
 
             All three callbacks receive the object that acquired the lock: a lock, a
-            :class:`Permit` or a :class:`Term`. Use its ``name`` to tell the locks apart. Callbacks
-            run on background threads, and the callbacks of one lock run in the order of their
-            events.
+            :class:`Permit` or a :class:`Term`. Use its ``name`` to tell the locks apart. If that
+            object has been garbage-collected, they receive a stand-in that has only ``name``.
+            Callbacks run on background threads, and the callbacks of one lock run in the order of
+            their events.
         on_at_risk: Called as ``on_at_risk(lock, remaining)`` when the renewal of any lock of this
             client fails. The lease expires in ``remaining`` seconds unless a retry succeeds, so do
             not start new work. Either ``on_safe`` or ``on_lost`` is always called afterwards, even

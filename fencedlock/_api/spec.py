@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, Self
@@ -17,7 +17,11 @@ from fencedlock._core.checks import checked_flag, checked_max_hold, checked_name
 from fencedlock._core.claims import Hold
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.state_mutex import STATE_MUTEX
-from fencedlock._runtime.callbacks import LossCallback, check_callback, finish_coroutine
+from fencedlock._runtime.callbacks import (
+    LossCallback,
+    bind_in_thread,
+    check_callback,
+)
 from fencedlock._runtime.client_state import LockEntry
 from fencedlock.errors import ConfigurationError
 
@@ -34,24 +38,6 @@ class CallbackBinder(Protocol):
 
         ``is_own`` is True for the lock's ``on_lost``, and False for a callback of its client.
         """
-
-
-def bind_in_thread(
-    lock: object,
-    callback: Callable[..., object],
-    hold: Hold,
-    *,
-    is_own: bool,  # noqa: ARG001 - see CallbackBinder
-) -> Callable[..., object]:
-    """Return a function that runs a callback in the calling thread."""
-
-    def call(*arguments: object) -> None:
-        result = callback(lock, *arguments)
-        if isinstance(result, Coroutine):
-            loop = hold.claim.loop
-            finish_coroutine(result, None if loop is None else loop())
-
-    return call
 
 
 class LockKind(NamedTuple):
