@@ -14,9 +14,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypedDict, Unpack
 
+from fencedlock._api import django_tests
 from fencedlock._api.client import Client, Recipe, realm_of, recipe_of, state_of
 from fencedlock._api.django_tests import (
-    close_outdated_clients,
     close_with_test_databases,
     inherit_databases,
 )
@@ -65,6 +65,7 @@ from fencedlock.errors import ConfigurationError
 
 URL_VARIABLE = "FENCEDLOCK_URL"
 NAMESPACE_VARIABLE = "FENCEDLOCK_NAMESPACE"
+DEFAULT_NAMESPACE = "fencedlock"
 
 MIN_TIMEOUT_SECONDS = 0.001
 MAX_SECONDS = 10 * 365 * 86400
@@ -94,8 +95,6 @@ _has_forked_default = False
 """True in a forked child until its first :func:`configure`, which sets ``_parent_settings``."""
 _has_asked = False
 """True if this worker has called :func:`configure` after it had started, and not by an import."""
-_has_django_clients = False
-"""True once there is a client of ``django://``. Other programs need not look for test databases."""
 _followers: list[Callable[[Client], None]] = []
 """The functions to call with a client before it becomes the default client."""
 _by_origin: weakref.WeakValueDictionary[str, Client] = weakref.WeakValueDictionary()
@@ -170,9 +169,7 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
             - the result of ``etcd3.client()``
             - a list of Redis clients, which form a quorum
 
-            Defaults to the URL in the environment variable ``FENCEDLOCK_URL``. The variables for
-            the other settings, such as ``FENCEDLOCK_TTL``, apply only to that URL, whether or not
-            you pass it yourself. ``FENCEDLOCK_NAMESPACE`` applies to every target.
+            Defaults to the URL in the environment variable ``FENCEDLOCK_URL``.
         **settings: The keyword arguments below.
 
     Keyword Args:
@@ -262,10 +259,8 @@ def _connecting(target: Any, settings: Settings) -> Callable[[], Client]:
         raise finalizing_error()
     target = _url_from_environment() if target is None else unwrapped(target)
     if isinstance(target, str) and target and target == os.environ.get(URL_VARIABLE):
-        return partial(_connect_to_environment, _our_variables(), settings)
-    # The other variables describe one server, and may be invalid for this one.
-    variables = {NAMESPACE_VARIABLE: default_namespace()}
-    return partial(_connect, target, settings, environment=variables)
+        return partial(_connect_to_environment, target, settings, default_namespace())
+    return partial(_connect, target, settings, default_namespace())
 
 
 def _url_from_environment() -> str:
@@ -288,44 +283,29 @@ def _url_from_environment() -> str:
 def default_namespace() -> str:
     """Return the namespace for code that has not chosen one, or raise ConfigurationError."""
     try:
-        return checked_namespace(os.environ.get(NAMESPACE_VARIABLE) or _SETTINGS["namespace"][0])
+        return checked_namespace(os.environ.get(NAMESPACE_VARIABLE) or DEFAULT_NAMESPACE)
     except ConfigurationError as error:
         raise ConfigurationError(f"{NAMESPACE_VARIABLE} is invalid: {error}") from None
 
 
-def _connect_to_environment(variables: Mapping[str, str], settings: Settings) -> Client:
+def _connect_to_environment(url: str, given: Settings, namespace: str) -> Client:
     try:
-        return _connect(variables[URL_VARIABLE], settings, environment=variables)
+        return _connect(url, given, namespace)
     except ConfigurationError as error:
-        raise ConfigurationError(
-            f"{URL_VARIABLE} or another FENCEDLOCK_* environment variable is invalid: {error}"
-        ) from None
+        raise ConfigurationError(f"can't use {URL_VARIABLE}: {error}") from None
 
 
 def _connect(
-    target: Any,
-    given: Mapping[str, Any],
-    *,
-    origin: str | None = None,
-    environment: Mapping[str, str] | None = None,
+    target: Any, given: Mapping[str, Any], namespace: str, *, origin: str | None = None
 ) -> Client:
     """Implement :func:`connect`.
 
-    ``environment`` has the variables that apply to this target.
+    ``namespace`` applies if neither the arguments nor the URL have one.
     ``origin`` is passed if the client is being unpickled.
     """
-    global _has_django_clients
     callbacks = Callbacks(*(given.get(name) for name in Callbacks._fields)).checked()
     address = parsed(target) if isinstance(target, str) else None
-    settings = {}
-    for name, (default, checked) in _SETTINGS.items():
-        # What remains in the address are options of the server.
-        text = address.options.pop(name, "") if address else ""
-        text = text or (environment or {}).get(f"FENCEDLOCK_{name.upper()}", "")
-        value = given.get(name)
-        if value is None and text:
-            value = text if name == "namespace" else _value_of(text)
-        settings[name] = default if value is None else checked(name, value)
+    settings = resolved_settings(given, {} if address is None else address.options, namespace)
     password = given.get("password")
     recipe = None
     if address is not None:
@@ -360,7 +340,6 @@ def _connect(
     )
     if address is not None and address.scheme == "django":
         close_with_test_databases(client)
-        _has_django_clients = True
     if recipe is not None:
         with _mutex:
             _by_origin[recipe.origin] = client
@@ -392,7 +371,7 @@ def unpickle_client(
                     "a memory:// lock or client can't be passed to another process: use "
                     f"{for_several_processes()}"
                 )
-            client = _connect(url, settings, origin=origin)
+            client = _connect(url, settings, DEFAULT_NAMESPACE, origin=origin)
             _unpickled.pop(origin, None)
             _unpickled[origin] = client
             while len(_unpickled) > MAX_UNPICKLED:
@@ -557,8 +536,8 @@ def default_client() -> Client:
         ConfigurationError: This is a worker that can't inherit the settings of its parent, or whose
             imports or environment select other locks than its parent's.
     """
-    if _has_django_clients:
-        close_outdated_clients()
+    if django_tests.has_clients:
+        django_tests.close_outdated_clients()
     client = _default
     if client is not None and not client.closed:
         return client  # without the mutex, because every outermost acquisition comes here
@@ -742,8 +721,31 @@ def follow_statistics(
         _followers.append(follow)
 
 
+def resolved_settings(
+    given: Mapping[str, Any], url_options: dict[str, str], namespace: str
+) -> dict[str, Any]:
+    """Return the checked value of each setting that a URL can have.
+
+    Args:
+        given: The keyword arguments, which override the URL.
+        url_options: The options of the URL. The settings are removed, which leaves the options of
+            the server.
+        namespace: The namespace to use if neither of those has one.
+    """
+    settings = {}
+    for name, (default, checked) in _SETTINGS.items():
+        text = url_options.pop(name, "")
+        value = given.get(name)
+        if value is None and name == "namespace":
+            value = text or namespace
+        elif value is None and text:
+            value = _value_of(text)
+        settings[name] = default if value is None else checked(name, value)
+    return settings
+
+
 def _value_of(text: str) -> Any:
-    """Convert a setting from the URL or the environment to a number, if it looks like one."""
+    """Convert a setting from the URL to a number, if it looks like one."""
     for kind in (int, float):
         try:
             return kind(text)
@@ -772,7 +774,7 @@ def _from(min_seconds: float, max_seconds: float) -> Callable[[str, Any], float]
 
 _SETTINGS: dict[str, tuple[Any, Callable[[str, Any], Any]]] = {
     "ttl": (30.0, _from(MIN_TTL_SECONDS, MAX_TTL_SECONDS)),
-    "namespace": ("fencedlock", lambda _name, value: checked_namespace(value)),
+    "namespace": (DEFAULT_NAMESPACE, lambda _name, value: checked_namespace(value)),
     "outage_timeout": (30.0, _from(MIN_TIMEOUT_SECONDS, MAX_SECONDS)),
     "socket_timeout": (5.0, _from(MIN_TIMEOUT_SECONDS, MAX_SECONDS)),
     "token_memory": (None, _from(60.0, MAX_SECONDS)),

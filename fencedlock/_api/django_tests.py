@@ -29,13 +29,18 @@ _MAINTENANCE_ALIAS = "__no_db__"
 
 _clients: SharedWeakSet[Client] = SharedWeakSet()
 
+has_clients: bool = False
+"""True once there is a client of ``django://``. Other programs need not look for test databases."""
+
 
 def close_with_test_databases(client: Client) -> None:
     """Register a client of ``django://``."""
     from django.db.backends.signals import connection_created
 
+    global has_clients
     connection_created.connect(_on_connection)  # Django ignores a receiver that it already has.
     _clients.add(client)
+    has_clients = True
 
 
 def inherit_databases(parent: django.Databases | None) -> None:
