@@ -28,13 +28,11 @@ from fencedlock._api.parent_settings import (
     current_call,
     other_locks,
 )
-from fencedlock._api.required_features import RequiredFeature, check_required_features
 from fencedlock._backends.postgresql import django
-from fencedlock._backends.registry import backend_factory, capabilities_by_scheme, place_of
+from fencedlock._backends.registry import backend_factory, place_of
 from fencedlock._backends.url_objects import unwrapped
 from fencedlock._backends.urls import parsed
 from fencedlock._core.backend import BackendSettings
-from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.checks import (
     MAX_TTL_SECONDS,
     MIN_TTL_SECONDS,
@@ -437,9 +435,6 @@ def configure(
     Raises:
         ConfigurationError: The target or a setting is invalid, or ``exit_on_sigterm=True`` was
             passed outside the main thread.
-        ConfigurationError: The target is a :ref:`quorum <quorum-limitations>`, and an existing
-            semaphore, read-write lock or decorated function without ``client=`` needs a feature
-            that a quorum lacks. The default client does not change.
         TypeError: A keyword argument is unknown.
 
     Example:
@@ -450,11 +445,6 @@ def configure(
     refuse_unknown("configure", settings, [*Settings.__annotations__, "exit_on_sigterm"], {})
     reconnect = _connecting(target, settings)
     client = reconnect()
-    try:
-        check_required_features(client)
-    except ConfigurationError:
-        client.close()
-        raise
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
     call = current_call()
@@ -670,26 +660,6 @@ def _chosen_default() -> Client | None:
     """Return the default client, unless it is closed and its successor may have other settings."""
     client = _default
     return None if client is None or (client.closed and _reconnect is None) else client
-
-
-def declare_feature(required: RequiredFeature, client: Client | None) -> None:
-    """Check a lock's own client, or else the present and all later default clients."""
-    if client is None:
-        if (capabilities := _default_capabilities()) is not None:
-            capabilities.require(required.feature, required.what, required.lock)
-        required.check_later_defaults()
-    elif issubclass(type(client), Client):  # isinstance() would resolve a lazy proxy
-        required.check(client)
-
-
-def _default_capabilities() -> Capabilities | None:
-    """Return what the default client supports, without creating it. None if that is not known."""
-    client = _chosen_default()
-    if client is not None:
-        return state_of(client).backend.capabilities
-    if _parent_settings is not None:
-        return None
-    return capabilities_by_scheme(os.environ.get(URL_VARIABLE, ""))
 
 
 send_to_workers(_Inheritance())

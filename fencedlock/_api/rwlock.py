@@ -225,7 +225,7 @@ class RWLock(BaseRWLock):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
-            If the client is not known yet, see :ref:`quorum-limitations`.
+            Without ``client=``, the client is checked when the object is first used.
 
     Attributes:
         name: The name of the lock.

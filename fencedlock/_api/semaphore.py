@@ -239,7 +239,7 @@ class Semaphore(WithStatement, BaseSemaphore[Permit]):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
-            If the client is not known yet, see :ref:`quorum-limitations`.
+            Without ``client=``, the client is checked when the object is first used.
 
     Attributes:
         name: The name of the semaphore.
@@ -376,7 +376,7 @@ class BoundedSemaphore(Semaphore):
 
     Raises:
         ConfigurationError: An argument is invalid, or the client uses a Redis quorum.
-            If the client is not known yet, see :ref:`quorum-limitations`.
+            Without ``client=``, the client is checked when the object is first used.
 
     Example:
         >>> connections = fencedlock.BoundedSemaphore("db/connections", 20)

@@ -9,8 +9,6 @@ from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, Self
 
 from fencedlock._api.client import Client, ClientForLock, LockOptions, state_of
-from fencedlock._api.connecting import declare_feature
-from fencedlock._api.required_features import RequiredFeature
 from fencedlock._api.route import Route, route_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_flag, checked_max_hold, checked_name, checked_ttl
@@ -102,11 +100,6 @@ class LockSpec:
         self.max_hold: float | None = (
             None if max_hold is None else checked_max_hold(max_hold, self.ttl)
         )
-        self._required: RequiredFeature | None = None
-        if kind.permit_request is not None:
-            what = f"{kind.permit_request.kind}s"
-            self._required = RequiredFeature(Feature.SHARED_LOCKS, what, self.name)
-            declare_feature(self._required, client)
         self.binding: Binding | None = None if client is None else self._binding_to(client)
         self.route: Route | None = route_of(self.name) if client is None else None
 
@@ -131,8 +124,9 @@ class LockSpec:
             lease_seconds = min(lease_seconds, self.max_hold)
         if lease_seconds > state.ttl:  # the client has checked its own ttl
             state.raise_if_forgotten(lease_seconds)
-        if self._required is not None:
-            self._required.check(client)
+        request = self.kind.permit_request
+        if request is not None:
+            state.backend.capabilities.require(Feature.SHARED_LOCKS, f"{request.kind}s", self.name)
         entry = state.entry(self.name, self.kind.mode)
         return Binding(client, entry, lease_seconds)
 
