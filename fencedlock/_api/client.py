@@ -46,7 +46,7 @@ class Recipe(NamedTuple):
     """
 
     make: Callable[..., Client]
-    """The function that makes the client from the other fields, and from the name of a lock."""
+    """The function that makes the client from the other fields."""
     url: str
     settings: dict[str, Any]
     origin: str
@@ -450,18 +450,6 @@ def realm_of(client: Client) -> str:
     Clients that were created with the same URL and namespace have the same realm, in any process.
     """
     return client._realm()  # noqa: SLF001 - this module defines the method
-
-
-class ClientForLock:
-    """Stands for the client in the pickle of a lock, and is unpickled as the client to use."""
-
-    def __init__(self, client: Client, name: str) -> None:
-        self._client = client
-        self._name = name
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        make, arguments = self._client.__reduce__()
-        return make, (*arguments, self._name)
 
 
 def recipe_if_any(client: Client) -> Recipe | None:

@@ -1,4 +1,4 @@
-"""The functions that make clients: connect, configure, and the default client of a process."""
+"""The default client of a process, and how a worker inherits it from its parent."""
 
 from __future__ import annotations
 
@@ -75,13 +75,13 @@ MAX_CONNECTIONS = 100
 MAX_UNPICKLED = 32
 """The number of clients made for unpickled locks that are kept when no handle uses them."""
 
-_mutex = make_mutex()
-"""Guards the changes of the variables below, for all threads.
+mutex = make_mutex()
+"""Guards the changes of the variables below and those of ``default.py``, for all threads.
 
 It must be reentrant: :func:`default_client` and :func:`unpickle_client` hold it while they create a
 client, which takes it again to register that client.
 """
-unlock_in_child(_mutex)
+unlock_in_child(mutex)
 _default: Client | None = None
 _reconnect: Callable[[], Client] | None = None
 """Repeats the last call of :func:`configure`. None if there was no such call."""
@@ -245,10 +245,10 @@ def connect(target: Any = None, **settings: Unpack[Settings]) -> Client:
         >>> client.close()
     """
     refuse_unknown("connect", settings, Settings.__annotations__, {})
-    return _connecting(target, settings)()
+    return client_factory(target, settings)()
 
 
-def _connecting(target: Any, settings: Settings) -> Callable[[], Client]:
+def client_factory(target: Any, settings: Settings) -> Callable[[], Client]:
     """Return a function that does the work of :func:`connect`, and that can be called again.
 
     The environment is read now, because a later change must not move the locks.
@@ -339,7 +339,7 @@ def _connect(
     if address is not None and address.scheme == "django":
         close_with_test_databases(client)
     if recipe is not None:
-        with _mutex:
+        with mutex:
             _by_origin[recipe.origin] = client
             if origin is None:
                 _connected_here.add(client)
@@ -350,17 +350,12 @@ def _is_memory(target: object) -> bool:
     return isinstance(target, str) and parsed(target).scheme == "memory"
 
 
-def unpickle_client(
-    url: str, settings: dict[str, Any], origin: str, lock_name: str | None = None
-) -> Client:
+def unpickle_client(url: str, settings: dict[str, Any], origin: str) -> Client:
     """Return the open client that has this origin, or create it.
 
     Stored pickles depend on the name and the arguments of this function.
-
-    A lock from another process prefers a client that this process has created for the same server,
-    so that it is reentrant with this process's own lock of the same name.
     """
-    with _mutex:
+    with mutex:
         client = _by_origin.get(origin)
         if client is None or client.closed:
             # A worker gets its error when it uses the lock. An error here would make a Pool hang.
@@ -374,19 +369,54 @@ def unpickle_client(
             _unpickled[origin] = client
             while len(_unpickled) > MAX_UNPICKLED:
                 del _unpickled[next(iter(_unpickled))]
-        if lock_name is None or client in _connected_here:
-            return client
-        return _own_client_like(client, lock_name)
+        return client
+
+
+def adopt(client: Client) -> None:
+    """Count an unpickled client among those that this process has created itself."""
+    with mutex:
+        _connected_here.add(client)
+
+
+def own_clients() -> list[Client]:
+    """Return the clients that this process has created from a URL, and not by unpickling."""
+    with mutex:
+        return list(_connected_here)
+
+
+class ClientForLock:
+    """Stands for the client in the pickle of a lock, and is unpickled as the client to use."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self._name = name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        _, arguments = self._client.__reduce__()
+        return unpickle_client_of_lock, (*arguments, self._name)
+
+
+def unpickle_client_of_lock(url: str, settings: dict[str, Any], origin: str, name: str) -> Client:
+    """Return the client for a lock that is being unpickled.
+
+    Stored pickles depend on the name and the arguments of this function.
+
+    A lock from another process prefers a client that this process has created for the same server,
+    so that it is reentrant with this process's own lock of the same name.
+    """
+    with mutex:
+        client = unpickle_client(url, settings, origin)
+        return client if client in own_clients() else _own_client_like(client, name)
 
 
 def _own_client_like(unpickled: Client, lock_name: str) -> Client:
     """Return the best of this process's own clients for an unpickled lock, or ``unpickled``."""
     with suppress(ConfigurationError):
         default_client()  # the locks of this process would make it at their next use
-    own = [each for each in _connected_here if not each.closed and _can_replace(each, unpickled)]
+    own = [each for each in own_clients() if not each.closed and _can_replace(each, unpickled)]
 
     def preference(client: Client) -> tuple[bool, bool]:
-        return bool(state_of(client).entries_of(lock_name)), client is _default
+        return bool(state_of(client).entries_of(lock_name)), client is existing_default_client()
 
     return max([*own, unpickled], key=preference)
 
@@ -443,7 +473,7 @@ def configure(
         True
     """
     refuse_unknown("configure", settings, [*Settings.__annotations__, "exit_on_sigterm"], {})
-    reconnect = _connecting(target, settings)
+    reconnect = client_factory(target, settings)
     client = reconnect()
     if exit_on_sigterm:
         _exit_on_shutdown_signals()
@@ -451,16 +481,16 @@ def configure(
     if not _may_become_default(client, call):
         return client
     _warn_about_running_workers(client)
-    with _mutex:
+    with mutex:
         _sites[call.site] = reconnect
-        return _become_default(client, reconnect)
+        return become_default(client, reconnect)
 
 
 def _may_become_default(client: Client, call: Call) -> bool:
     """Apply the rule that a worker gets other locks than its parent only if it asks for them."""
     global _parent_settings, _has_forked_default, _has_asked
     reset_if_forked()
-    with _mutex:
+    with mutex:
         if _has_forked_default:
             _parent_settings = _default_settings()
             _has_forked_default = False
@@ -499,9 +529,9 @@ def _exit_on_shutdown_signals() -> None:
                 ) from None
 
 
-def _become_default(client: Client, reconnect: Callable[[], Client] | None) -> Client:
+def become_default(client: Client, reconnect: Callable[[], Client] | None) -> Client:
     global _default, _reconnect
-    with _mutex:
+    with mutex:
         for follow in _followers:
             follow(client)
         _reconnect = reconnect
@@ -533,10 +563,10 @@ def default_client() -> Client:
         return client  # without the mutex, because every outermost acquisition comes here
     if sys.is_finalizing():
         raise finalizing_error()
-    with _mutex:
+    with mutex:
         if _default is not None and not _default.closed:
             return _default
-        return _become_default((_reconnect or _connect_unconfigured)(), _reconnect)
+        return become_default((_reconnect or _connect_unconfigured)(), _reconnect)
 
 
 def existing_default_client() -> Client | None:
@@ -555,7 +585,7 @@ def _connect_unconfigured() -> Client:
     client = unpickle_client(recipe.url, recipe.settings, recipe.origin)
     if realm_of(client) != _parent_settings.realm:
         raise other_locks("its environment", realm_of(client), _parent_settings.realm)
-    _connected_here.add(client)
+    adopt(client)
     return client
 
 
@@ -592,7 +622,7 @@ def _inherit(
         for name in _our_variables().keys() - variables.keys():
             del os.environ[name]
         os.environ.update(variables)
-    with _mutex:
+    with mutex:
         site = _default_site()  # The import of the main module may have created a default client.
         _parent_settings = settings
         _has_forked_default = False  # A fork server is not the parent.
@@ -618,7 +648,7 @@ def _forget_default() -> None:
 def _defer_to_parent(client: Client, site: str) -> bool:
     """Return True if the parent's settings overrule a client that a worker's import has created."""
     global _parent_settings
-    with _mutex:
+    with mutex:
         if _parent_settings is None:
             return False
         if site in _parent_settings.superseded:
@@ -638,7 +668,7 @@ def _our_variables() -> dict[str, str]:
 
 def _default_settings() -> ParentSettings | None:
     """Describe the default client without creating it. None if the environment will decide."""
-    with _mutex:
+    with mutex:
         client = _chosen_default()
         if client is None:
             return _parent_settings
@@ -677,7 +707,7 @@ def follow_statistics(
     if client is not None:
         use(client.statistics(groups))
         return
-    with _mutex:
+    with mutex:
         first = default_client().statistics(groups)
         seen = weakref.WeakSet([first])
         use(first)
@@ -703,7 +733,7 @@ def resolved_settings(
         namespace: The namespace to use if neither of those has one.
     """
     settings = {}
-    for name, (default, checked) in _SETTINGS.items():
+    for name, (default, checked) in SETTINGS.items():
         text = url_options.pop(name, "")
         value = given.get(name)
         if value is None and name == "namespace":
@@ -742,7 +772,7 @@ def _from(min_seconds: float, max_seconds: float) -> Callable[[str, Any], float]
     return lambda name, value: checked_seconds(name, value, min_seconds, max_seconds)
 
 
-_SETTINGS: dict[str, tuple[Any, Callable[[str, Any], Any]]] = {
+SETTINGS: dict[str, tuple[Any, Callable[[str, Any], Any]]] = {
     "ttl": (30.0, _from(MIN_TTL_SECONDS, MAX_TTL_SECONDS)),
     "namespace": (DEFAULT_NAMESPACE, lambda _name, value: checked_namespace(value)),
     "outage_timeout": (30.0, _from(MIN_TIMEOUT_SECONDS, MAX_SECONDS)),

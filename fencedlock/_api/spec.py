@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, Self
 
-from fencedlock._api.client import Client, ClientForLock, LockOptions, state_of
+from fencedlock._api.client import Client, LockOptions, state_of
+from fencedlock._api.connecting import ClientForLock
 from fencedlock._api.route import Route, route_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.checks import checked_flag, checked_max_hold, checked_name, checked_ttl
