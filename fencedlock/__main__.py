@@ -2,7 +2,7 @@
 
 import sys
 
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import pytest
 
-from fencedlock._api.handle import handle_of
-from fencedlock._api.locks import ObjectOwnedLock
+from fencedlock._base.handle import handle_of
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import Deadline
+from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock.errors import FencedLockError, LockLostError
 from fencedlock.testing._locks import POLL_SECONDS, release
 from fencedlock.testing._needs import Need

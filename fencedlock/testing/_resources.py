@@ -20,8 +20,8 @@ from functools import partial
 
 import pytest
 
-from fencedlock._api.semaphore import Permit
 from fencedlock._platform.clock import Deadline
+from fencedlock._sync.semaphore import Permit
 from fencedlock.errors import AcquireTimeoutError, WouldDeadlockError
 from fencedlock.testing._guards import Guards
 from fencedlock.testing._held import Held, NotHeld

@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from fencedlock._api.candidacy import leader_in
-from fencedlock._api.locks import ObjectOwnedLock
+from fencedlock._base.election import leader_in
 from fencedlock._platform.threads import call_interruptibly
+from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock.errors import ConfigurationError
 from fencedlock.testing._locks import release
 from fencedlock.testing._needs import ALONE

@@ -9,18 +9,18 @@ from functools import cached_property  # noqa: TID251 - for the main thread only
 
 import pytest
 
-from fencedlock._api.arguments import lock_timeout
-from fencedlock._api.client import Client, state_of
-from fencedlock._api.connecting import connect
-from fencedlock._api.handle import handle_of
-from fencedlock._api.locks import ObjectOwnedLock
-from fencedlock._api.semaphore import Permit
-from fencedlock._api.spec import LockSpec
+from fencedlock._base.arguments import lock_timeout
+from fencedlock._base.handle import handle_of
+from fencedlock._base.spec import LockSpec
+from fencedlock._client.client import Client, state_of
+from fencedlock._client.connect import connect
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.takeover import take_over
+from fencedlock._sync.locks import ObjectOwnedLock
+from fencedlock._sync.semaphore import Permit
 from fencedlock.errors import FencedLockError
 from fencedlock.testing._locks import (
     HOLD,

@@ -19,7 +19,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from fencedlock._platform import liveness
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewProxy, NewRedis, NewServer

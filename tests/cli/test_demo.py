@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 import fencedlock
-from fencedlock._cli import main
 from fencedlock._cli.demo import UPDATES, Account
+from fencedlock._cli.main import main
 from tests.support.fixture_types import NewRedis
 from tests.support.servers import LockServer, RedisServer, free_port
 from tests.support.waiting import eventually

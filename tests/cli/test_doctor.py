@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer, RedisServer, free_port, start_server
 from tests.support.waiting import eventually, reaches

@@ -20,7 +20,7 @@ import psutil
 import pytest
 
 import fencedlock
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually

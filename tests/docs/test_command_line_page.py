@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.docs.pages import DOCS, named_block
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually

@@ -28,7 +28,7 @@ async def main():
 asyncio.run(main())
 """
 
-COMMAND = "from fencedlock._cli import main; sys.exit(main())"
+COMMAND = "from fencedlock._cli.main import main; sys.exit(main())"
 
 
 def like_windows(

@@ -18,7 +18,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import FencingToken, StaleTokenError, WouldDeadlockError
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.fencing import test_postgresql_lock_fence as exclusive
 from tests.fencing.shop import (

@@ -22,7 +22,7 @@ APPLICATION = """
 import asyncio, sys
 import fencedlock
 import fencedlock.compat.redis_py
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from fencedlock.fencing.redis import RedisFence
 
 name, url = sys.argv[1:]

@@ -13,7 +13,7 @@ import pytest
 import fencedlock
 from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.messages import messages
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.support.etcd_servers import EtcdCluster
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import eventually

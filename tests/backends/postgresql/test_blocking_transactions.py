@@ -13,7 +13,7 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.postgresql.schema import GRANTS
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.contenders import visit

@@ -11,7 +11,7 @@ import pytest
 import trustme
 
 import fencedlock
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.api.test_connection_errors import CALLS, FOR_EVER, web_server
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.backends.test_urls import SECRET, everything_told

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from tests.backends.postgresql.helpers import exercise
 from tests.fencing.test_postgresql_lock_fence_drivers import done, each_driver, opened

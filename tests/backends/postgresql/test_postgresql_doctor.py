@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.backends.postgresql.databases import NewDatabase, NewPostgreSQL
 
 pytestmark = pytest.mark.slow

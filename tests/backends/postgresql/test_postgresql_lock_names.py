@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import fencedlock
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.fixture_types import Connect
 

@@ -12,7 +12,7 @@ import pytest
 import fencedlock
 from fencedlock._backends.postgresql import constants
 from fencedlock._backends.postgresql.schema import DDL
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
 from tests.backends.postgresql.helpers import exercise

@@ -10,7 +10,7 @@ import redis
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendMisconfiguredError
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewProxy, NewRedis
 from tests.support.proxy import Proxy
 from tests.support.servers import RedisServer

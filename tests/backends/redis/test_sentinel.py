@@ -14,7 +14,7 @@ import fencedlock
 from fencedlock import ConfigurationError
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis import sentinels
-from fencedlock._cli import main
+from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.hand_offs import notified_hand_off
 from tests.support.servers import RedisServer, SentinelService, wait_for_replicas

@@ -12,8 +12,8 @@ from __future__ import annotations
 import sys
 import weakref
 
-from fencedlock._api.client import Client, state_of
-from fencedlock._api.connecting import default_client, existing_default_client
+from fencedlock._client.client import Client, state_of
+from fencedlock._client.default import default_client, existing_default_client
 from fencedlock._core.claims import Hold
 from fencedlock._platform.process import finalizing_error, in_child, initialized, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX

@@ -1,1 +1,0 @@
-"""The public classes and functions for threads. Users import them from ``fencedlock``."""

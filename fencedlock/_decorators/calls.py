@@ -1,0 +1,222 @@
+"""How ``@exclusive`` and ``@limited`` wrap a function, so that each call runs under a lock."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from datetime import timedelta
+from typing import (
+    IO,
+    Any,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    overload,
+)
+
+from fencedlock._base.arguments import seconds_to_wait
+from fencedlock._base.handle import handle_of
+from fencedlock._base.permits import BasePermit
+from fencedlock._client.client import Client, state_of
+from fencedlock._core.capabilities import Feature
+from fencedlock._core.checks import in_seconds
+from fencedlock._decorators.names import template
+from fencedlock._decorators.results import (
+    StreamCheck,
+    raise_if_unfinished,
+)
+from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
+from fencedlock._platform.log import logger
+from fencedlock._runtime.owners import raise_if_no_task
+from fencedlock._sync.semaphore import Permit
+from fencedlock.errors import AcquireTimeoutError, ConfigurationError
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_File = TypeVar("_File", bound=IO[Any])
+_Stream = TypeVar("_Stream", bound=Iterator[Any] | AsyncIterator[Any])
+
+_BUSY = ("wait", "skip", "retry")
+_CHECK = "_fencedlock_stream_check"
+
+
+class LimitOptions(TypedDict, total=False):
+    """The other arguments of :func:`limited`."""
+
+    timeout: float | timedelta | None
+    client: Client | None
+    ttl: float | timedelta | None
+    max_hold: float | timedelta | None
+    raise_on_release_error: bool
+
+
+class Skipping(Protocol):
+    """A decorator after which a function may return None, and a generator may be empty."""
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap,unused-ignore]
+        self, function: Callable[_P, Coroutine[Any, Any, _R]], /
+    ) -> Callable[_P, Coroutine[Any, Any, _R | None]]: ...
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]  # a file is an iterator too
+        self, function: Callable[_P, _File], /
+    ) -> Callable[_P, _File | None]: ...
+
+    @overload
+    def __call__(self, function: Callable[_P, _Stream], /) -> Callable[_P, _Stream]: ...
+
+    @overload
+    def __call__(self, function: Callable[_P, _R], /) -> Callable[_P, _R | None]: ...
+
+
+def require_feature(client: Client | None, feature: Feature, what: str, name: str) -> None:
+    """Raise ConfigurationError if a decorator's client lacks a feature. Each call checks too."""
+    if client is not None and issubclass(type(client), Client):  # isinstance() resolves a proxy
+        state_of(client).backend.capabilities.require(feature, what, name)
+
+
+class Shape(NamedTuple):
+    """What kind of function is decorated."""
+
+    is_async: bool
+    is_generator: bool
+
+
+def shape_of(function: Callable[..., object]) -> Shape:
+    """Return the shape of a function, or of the ``__call__`` method of an object."""
+    both = (function, type(function).__call__)
+    if any(map(inspect.isasyncgenfunction, both)):
+        return Shape(is_async=True, is_generator=True)
+    return Shape(
+        is_async=any(map(inspect.iscoroutinefunction, both)),
+        is_generator=any(map(inspect.isgeneratorfunction, both)),
+    )
+
+
+def locking_decorator(
+    name: str, make: Callable[[str, Shape], Any], busy: str, timeout: float | timedelta | None
+) -> Any:
+    """Return a decorator that runs each call under the lock that ``make`` returns."""
+    timeout_seconds = _checked_timeout(busy, timeout)
+    skips = functools.partial(_skips, busy)
+
+    def decorate(function: Any) -> Any:
+        if isinstance(function, (staticmethod, classmethod)):
+            return type(function)(decorate(function.__func__))
+        name_of = template(name, function)
+        shape = shape_of(function)
+
+        def new_lock(*args: Any, **kwargs: Any) -> Any:
+            lock_name = name_of(*args, **kwargs)
+            if shape.is_async:  # a nested call acquires nothing, so nothing else would check this
+                raise_if_no_task(lock_name)
+            return make(lock_name, shape)
+
+        if shape.is_generator:
+            wrap_stream = wrap_async_generator if shape.is_async else wrap_generator
+            return wrap_stream(function, new_lock, timeout_seconds, skips)
+        # Stacked decorators share one check, so that the function gets one warning.
+        check = getattr(function, "__dict__", {}).get(_CHECK) or StreamCheck(function, name)
+        wrap = _wrap_coroutine if shape.is_async else _wrap_function
+        wrapper = wrap(function, new_lock, timeout_seconds, skips, check)
+        setattr(wrapper, _CHECK, check)
+        return wrapper
+
+    return decorate
+
+
+def _wrap_function(
+    function: Callable[..., Any],
+    new_lock: Callable[..., Any],
+    timeout_seconds: float | None,
+    skips: Callable[[AcquireTimeoutError], bool],
+    warn_of_stream: StreamCheck,
+) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call_alone(*args: Any, **kwargs: Any) -> Any:
+        lock = new_lock(*args, **kwargs)
+        permit = handle_of(lock) if isinstance(lock, Permit) else None
+        has_begun = False
+        try:
+            with lock if timeout_seconds is None else lock.within(timeout_seconds):
+                has_begun = True
+                _lend_if_permit(lock)
+                result = function(*args, **kwargs)
+                raise_if_unfinished(function, result)
+        except AcquireTimeoutError as error:
+            if has_begun or not skips(error):
+                raise
+            return None
+        finally:
+            # Interrupts: no call. The heartbeat may be about to release the permit.
+            if permit is not None:
+                permit.borrower = None
+        warn_of_stream(result)
+        return result
+
+    return call_alone
+
+
+def _wrap_coroutine(
+    function: Callable[..., Any],
+    new_lock: Callable[..., Any],
+    timeout_seconds: float | None,
+    skips: Callable[[AcquireTimeoutError], bool],
+    warn_of_stream: StreamCheck,
+) -> Callable[..., Any]:
+    @functools.wraps(function)
+    async def await_alone(*args: Any, **kwargs: Any) -> Any:
+        lock = new_lock(*args, **kwargs)
+        has_begun = False
+        try:
+            async with lock if timeout_seconds is None else lock.within(timeout_seconds):
+                has_begun = True
+                _lend_if_permit(lock)
+                result = await function(*args, **kwargs)
+        except AcquireTimeoutError as error:
+            if has_begun or not skips(error):
+                raise
+            return None
+        warn_of_stream(result)
+        return result
+
+    return await_alone
+
+
+def _lend_if_permit(lock: object) -> None:
+    """Let the nested calls of a ``@limited`` function run under its permit."""
+    if isinstance(lock, BasePermit):
+        handle_of(lock).lend()
+
+
+def _skips(busy: str, error: AcquireTimeoutError) -> bool:
+    """Return True if a call that did not get the lock returns None. May raise Celery's Retry."""
+    task = getattr(sys.modules.get("celery"), "current_task", None) if busy == "retry" else None
+    if task:
+        raise task.retry(exc=error)
+    if busy == "skip":
+        logger.info("skipped a call: %s", str(error))  # A record must not keep the traceback.
+    return busy == "skip"
+
+
+def _checked_timeout(busy: str, timeout: float | timedelta | None) -> float | None:
+    """Return for how many seconds a call waits, None for ever. Raises ConfigurationError."""
+    if busy not in _BUSY:
+        raise ConfigurationError(
+            f"busy must be one of {', '.join(_BUSY)}, not {busy!r}. To get an error at once if "
+            "the lock is busy, pass timeout=0 instead"
+        )
+    if timeout is None:
+        return None if busy == "wait" else 0.0
+    try:
+        seconds_to_wait(True, timeout)
+    except (ValueError, OverflowError, TypeError) as error:
+        raise ConfigurationError(
+            f"timeout must be a number of seconds or a timedelta: {error}"
+        ) from error
+    return None if timeout == -1 else in_seconds(timeout)
