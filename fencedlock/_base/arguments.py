@@ -10,7 +10,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import ParamSpec
 
-from fencedlock._core.checks import in_seconds, refuse_unknown
+from fencedlock._core.validation import in_seconds, refuse_unknown
 from fencedlock.errors import ConfigurationError
 
 _P = ParamSpec("_P")

@@ -23,7 +23,7 @@ from fencedlock._base.handle import handle_of
 from fencedlock._base.permits import BasePermit
 from fencedlock._client.client import Client, state_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import in_seconds
+from fencedlock._core.validation import in_seconds
 from fencedlock._decorators.names import template
 from fencedlock._decorators.results import (
     StreamCheck,

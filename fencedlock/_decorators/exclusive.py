@@ -18,7 +18,7 @@ from typing import (
 from fencedlock._base.locks import BaseLock
 from fencedlock._client.client import Client
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import checked_flag, checked_keep
+from fencedlock._core.validation import checked_flag, checked_keep
 from fencedlock._decorators.calls import (
     LimitOptions,
     Shape,

@@ -20,7 +20,7 @@ from fencedlock._base.handle import handle_of
 from fencedlock._base.permits import MAX_VALUE
 from fencedlock._client.client import Client
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.checks import checked_flag
+from fencedlock._core.validation import checked_flag
 from fencedlock._decorators.calls import (
     LimitOptions,
     Shape,

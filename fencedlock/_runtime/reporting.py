@@ -9,9 +9,9 @@ from contextlib import AbstractContextManager
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import is_final
 from fencedlock._core.info import LockInfo
+from fencedlock._core.messages import blocked_by, counted, holder_has_left, who, why_busy
 from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.retries import SLOW_SECONDS
-from fencedlock._core.wording import blocked_by, counted, holder_has_left, who, why_busy
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.log import logger
 from fencedlock.errors import BackendUnavailableError, FencedLockError

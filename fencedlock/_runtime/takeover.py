@@ -13,7 +13,7 @@ from functools import cache
 
 from fencedlock._core.claims import BoundLock, Claim, QueuedLock
 from fencedlock._core.info import Detail, grant_of
-from fencedlock._core.wording import who
+from fencedlock._core.messages import who
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.liveness import Neighbour, neighbour_of
 from fencedlock._platform.log import logger

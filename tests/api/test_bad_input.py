@@ -24,7 +24,7 @@ from fencedlock._backends.etcd import connections as calls
 from fencedlock._backends.etcd.keys import locks_prefix
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._backends.postgresql.keys import key_of
-from fencedlock._core.checks import MAX_NAME_BYTES
+from fencedlock._core.validation import MAX_NAME_BYTES
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 from tests.support.generated_inputs import examples

@@ -19,7 +19,7 @@ from fencedlock import FencedLockError, FencingToken, errors
 from tests.docs.test_reference import MODULES, PACKAGE
 
 CAUGHT_INSIDE = {
-    "fencedlock._backends.postgresql.refusals.StatementError(Exception)",
+    "fencedlock._backends.postgresql.errors.StatementError(Exception)",
     "fencedlock._backends.redis.pipe.GarbledError(ValueError)",
     "fencedlock._cli.run._Signalled(BaseException)",
     "fencedlock.fencing.http._RefusedError(Exception)",

@@ -3,7 +3,7 @@
 import pytest
 
 from fencedlock import ConfigurationError
-from fencedlock._core.checks import checked_name
+from fencedlock._core.validation import checked_name
 from fencedlock._token import slot_name, split_slot
 
 

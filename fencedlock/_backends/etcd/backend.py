@@ -19,7 +19,6 @@ from fencedlock._backends.etcd.session import EtcdSession
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
-from fencedlock._core.checks import checked_namespace
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import (
     ClaimResponse,
@@ -28,6 +27,7 @@ from fencedlock._core.responses import (
     Renewed,
     RenewResponse,
 )
+from fencedlock._core.validation import checked_namespace
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 

@@ -26,7 +26,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from fencedlock._backends.etcd.message_types import KeyValue
-from fencedlock._core.checks import checked_name, encoded
+from fencedlock._core.validation import checked_name, encoded
 from fencedlock.errors import BackendError
 
 _NEEDS_ENCODING = re.compile(r"[%/\x00-\x1f\x7f-\x9f]")

@@ -13,9 +13,9 @@ from fencedlock._backends.memory.loop_calls import MemoryLoopCalls
 from fencedlock._backends.memory.store import Store, open_store
 from fencedlock._core.backend import Backend, BackendSettings
 from fencedlock._core.capabilities import Capabilities, Feature
-from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, Gone, RenewResponse
+from fencedlock._core.validation import checked_name
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

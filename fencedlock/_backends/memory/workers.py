@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fencedlock._core.wording import for_several_processes
+from fencedlock._core.messages import for_several_processes
 from fencedlock._platform.workers import is_worker, runs_django_tests
 from fencedlock.errors import ConfigurationError
 

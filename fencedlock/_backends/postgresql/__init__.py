@@ -6,12 +6,12 @@ Read it in this order:
 - ``lock.py`` and ``backend.py`` call those functions, for one lock and for many.
 - ``server.py`` sends a call, retries it, and creates the schema at first use.
 - ``pool.py``, ``slot.py`` and ``connection.py`` provide the connections.
-- ``refusals.py`` explains errors.
+- ``errors.py`` explains errors.
 - ``hosts.py`` finds the primary if the URL has several hosts.
 - ``listener.py`` receives the notifications that wake waiters.
 - ``polling.py`` decides which waiters poll if there are no notifications.
 - ``unconfirmed.py`` makes releases durable after they have returned.
 
-The fence imports ``keys.py``, ``schema.py``, ``refusals.py`` and ``open_checks.py``, so they must
+The fence imports ``keys.py``, ``schema.py``, ``errors.py`` and ``open_checks.py``, so they must
 not need psycopg.
 """

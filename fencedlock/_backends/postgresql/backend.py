@@ -15,20 +15,20 @@ from fencedlock._backends.contact import Contact
 from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
 from fencedlock._backends.postgresql.django import Database
+from fencedlock._backends.postgresql.errors import blocked, for_heartbeat
 from fencedlock._backends.postgresql.keys import full_name
 from fencedlock._backends.postgresql.lock import PostgreSQLLock
 from fencedlock._backends.postgresql.polling import Pollers
-from fencedlock._backends.postgresql.refusals import blocked, for_heartbeat
 from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server
 from fencedlock._backends.postgresql.settings import Settings
 from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._backends.thread_calls import ThreadCalls
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities
-from fencedlock._core.checks import checked_name
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import raise_first_error
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse, RenewResponse
+from fencedlock._core.validation import checked_name
 from fencedlock._platform.clock import Deadline
 from fencedlock.errors import BackendError
 

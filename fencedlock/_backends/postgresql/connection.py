@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import psycopg
 from psycopg import pq
 
-from fencedlock._backends.postgresql import refusals
-from fencedlock._backends.postgresql.refusals import StatementError
+from fencedlock._backends.postgresql import errors
+from fencedlock._backends.postgresql.errors import StatementError
 from fencedlock._backends.postgresql.schema import ON_PRIMARY
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._backends.progress import Progress
@@ -132,10 +132,10 @@ class Connection:
             opened = call_without_blocking_eventlet(connect)
         except psycopg.errors.ConnectionTimeout as error:
             clear_frames(error.__traceback__)  # psycopg keeps the error in a local variable
-            raise refusals.no_connection(target) from None
+            raise errors.no_connection(target) from None
         except (psycopg.Error, UnicodeError) as error:
             clear_frames(error.__traceback__)
-            words = refusals.words_of(error)
+            words = errors.words_of(error)
         else:
             connection = cls(opened, target)
             try:
@@ -147,23 +147,23 @@ class Connection:
                 raise
             return connection
         # Outside the handler, so that the error does not keep psycopg's, which has the password.
-        raise refusals.of_connection(words, target, was_reached=was_reached)
+        raise errors.of_connection(words, target, was_reached=was_reached)
 
     def _greet(self, timeout_seconds: float, *, was_reached: bool) -> None:
         major = self._pgconn.server_version // 10000
-        if major < refusals.MIN_VERSION:
-            raise refusals.of_version(self.target, major)
+        if major < errors.MIN_VERSION:
+            raise errors.of_version(self.target, major)
         asked_at = now_seconds()
         try:
             (reply,) = self.query(_HELLO, asked_at + timeout_seconds)
         except StatementError as error:
-            raise refusals.of_statement(error, self.target, "") from None
+            raise errors.of_statement(error, self.target, "") from None
         except BackendUnavailableError as error:
             record_attempt(error, sent=False)
             raise
         server_us, process_id, read_only, role = reply.split(" ", 3)
         if read_only == "on":
-            raise refusals.of_standby(self.target, was_reached=was_reached)
+            raise errors.of_standby(self.target, was_reached=was_reached)
         # A pooler makes up the process id that it sends in the handshake.
         is_direct = int(process_id) == self._process_id
         self.hello = Hello(asked_at, int(server_us), role, is_direct)
@@ -207,12 +207,12 @@ class Connection:
                 elif result.status == _FATAL_ERROR:
                     refusal = self._refusal(result)
         except psycopg.OperationalError as error:
-            raise self._broken(refusals.words_of(error)) from None
+            raise self._broken(errors.words_of(error)) from None
         self._round_trips.append(now_seconds() - asked_at)
         self.is_running = False
         self.is_usable = True
         if self._warnings.is_unconfirmed:
-            raise refusals.unconfirmed(self.target)
+            raise errors.unconfirmed(self.target)
         if refusal is not None:
             try:
                 raise refusal
@@ -223,7 +223,7 @@ class Connection:
     def _next_result(self, until: float) -> pq.abc.PGresult | None:
         while self._pgconn.is_busy():
             if not self._receive(until):
-                raise refusals.no_response(self.target)
+                raise errors.no_response(self.target)
         return self._pgconn.get_result()
 
     def _refusal(self, result: pq.abc.PGresult) -> StatementError:
@@ -237,7 +237,7 @@ class Connection:
         return StatementError(sqlstate, words)
 
     def _broken(self, words: str) -> BackendUnavailableError:
-        return with_reason(refusals.unavailable(self.target, words, sent=True), "broken connection")
+        return with_reason(errors.unavailable(self.target, words, sent=True), "broken connection")
 
     def _receive(self, until: float) -> bool:
         """Wait for data, and let libpq read it. Return False if there is none by this time."""
@@ -251,7 +251,7 @@ class Connection:
             selector.register(self._socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
             while self._pgconn.flush():
                 if not wait_in_slices(selector.select, until - now_seconds()):
-                    raise refusals.no_response(self.target)
+                    raise errors.no_response(self.target)
                 self._receive(0.0)  # The server may be unable to read until we do.
 
     def notifications(self, until: float) -> list[str]:
@@ -270,7 +270,7 @@ class Connection:
                 self._pgconn.is_busy()  # parses the input
         except psycopg.OperationalError as error:
             self.is_usable = False
-            raise self._broken(refusals.words_of(error)) from None
+            raise self._broken(errors.words_of(error)) from None
 
     def is_alive(self) -> bool:
         """Return False if this idle connection is of no more use. This does not wait."""

@@ -13,7 +13,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import replace
 from typing import NamedTuple
 
-from fencedlock._backends.postgresql import refusals
+from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.django import Database
 from fencedlock._backends.postgresql.settings import Target
@@ -135,7 +135,7 @@ class Hosts:
         for future in attempts:
             future.add_done_callback(close_unless_winner)
         if winner is None:
-            raise refusals.of_hosts([each.error for each in _ended(attempts) if each.error])
+            raise errors.of_hosts([each.error for each in _ended(attempts) if each.error])
         return winner
 
     def _try(self, host: Target, *, was_reached: bool) -> _Outcome:

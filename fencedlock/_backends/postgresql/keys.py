@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 
-from fencedlock._core.checks import encoded
+from fencedlock._core.validation import encoded
 
 MAX_KEY_CHARACTERS = 300
 """Longer names are shortened, because the size of an index entry is limited."""

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Literal
 from urllib.parse import unquote
 
-from fencedlock._backends.postgresql import refusals
+from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.keys import escaped, full_name, key_of
 from fencedlock._backends.postgresql.open_checks import (
     LockId,
@@ -28,6 +28,7 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import has_reason, was_sent
 from fencedlock._core.info import Blocker, Detail, Holder, LockInfo, Waiter
 from fencedlock._core.leases import TRUSTED_FRACTION
+from fencedlock._core.messages import blocked_by
 from fencedlock._core.responses import (
     RELEASED,
     Busy,
@@ -41,7 +42,6 @@ from fencedlock._core.responses import (
 )
 from fencedlock._core.retries import GRACE_SECONDS
 from fencedlock._core.shared_locks import WRITE, Allocation, info_of, refusal
-from fencedlock._core.wording import blocked_by
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.threads import interpreter_ends
 from fencedlock.errors import BackendError
@@ -209,7 +209,7 @@ class PostgreSQLLock:
         if kind == "refused":
             raise refusal(self.name, claim.kind, words[0])
         if kind == "upgrade":
-            raise refusals.of_upgrade(self.name)
+            raise errors.of_upgrade(self.name)
         return self._waiting_response(claim, words, asked_at)
 
     def _waiting_response(self, claim: Claim, words: list[str], asked_at: float) -> Waiting:
@@ -288,7 +288,7 @@ class PostgreSQLLock:
             # Only detach() passes its error on to the caller.
             if hold.is_detached or not has_reason(error, "blocked"):
                 raise
-            raise refusals.for_heartbeat(error) from None
+            raise errors.for_heartbeat(error) from None
         return self.read_release_response(hold, reply.values[0], reply, is_durable=is_durable)
 
     def needs_durable_release(self, hold: Hold) -> bool:
@@ -333,7 +333,7 @@ class PostgreSQLLock:
         except BackendError as error:
             if not has_reason(error, "blocked"):
                 raise
-            raise refusals.for_heartbeat(error) from None
+            raise errors.for_heartbeat(error) from None
 
     # --- checked transactions
 
@@ -374,7 +374,7 @@ class PostgreSQLLock:
         has_signalled = False
         while (reply := self._server.value(sql, timeout_seconds)) != "none":
             if reply != "signalled" or not deadline.left():
-                raise refusals.of_termination(reply, self.name)
+                raise errors.of_termination(reply, self.name)
             has_signalled = True
             time.sleep(TERMINATION_POLL_SECONDS)
         return has_signalled

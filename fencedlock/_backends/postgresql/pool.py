@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from fencedlock._backends.postgresql import refusals
+from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Target
 from fencedlock._backends.postgresql.slot import LAST_CANCEL_SECONDS, Slot
@@ -282,7 +282,7 @@ class Pool:
                 why = "it has not responded to earlier requests"
                 if self.responded_at > loan.until - loan.timeout_seconds:
                     why = "all connections were busy with other requests: increase max_connections"
-                raise refusals.unavailable(self._target, why, sent=False)
+                raise errors.unavailable(self._target, why, sent=False)
 
     def _lent(self) -> dict[Slot, Loan]:
         return {slot: loan for loan in self._loans if (slot := loan.slot) and not loan.is_over}
@@ -314,7 +314,7 @@ class Pool:
         # The heartbeat, which trims the pool, has not started if no lock was ever held.
         connection = slot.connect(self._open_connection, partial(self._trim_by, 0.0), loan.until)
         if connection is None:
-            raise refusals.no_connection(self._target)
+            raise errors.no_connection(self._target)
         loan.is_new = True
         return connection
 
@@ -405,4 +405,4 @@ class Pool:
 
     def _raise_if_closed(self) -> None:
         if self._is_closed:
-            raise refusals.unavailable(self._target, "the client is closed", sent=False)
+            raise errors.unavailable(self._target, "the client is closed", sent=False)

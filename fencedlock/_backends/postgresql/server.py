@@ -9,14 +9,14 @@ from typing import NamedTuple
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.floors import Floors
-from fencedlock._backends.postgresql import refusals
+from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.connection import OWN_PATH, Connection
 from fencedlock._backends.postgresql.django import Database
+from fencedlock._backends.postgresql.errors import StatementError
 from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.keys import escaped
 from fencedlock._backends.postgresql.listener import Listening
 from fencedlock._backends.postgresql.pool import Loan, Pool
-from fencedlock._backends.postgresql.refusals import StatementError
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
@@ -257,14 +257,14 @@ class Server:
             try:
                 values = connection.query(sql, until)
             except StatementError as error:
-                if error.sqlstate == refusals.WRONG_ISOLATION and not prefix:
+                if error.sqlstate == errors.WRONG_ISOLATION and not prefix:
                     self._prefix = _READ_COMMITTED
-                elif error.sqlstate in refusals.NOT_INSTALLED and not has_installed:
+                elif error.sqlstate in errors.NOT_INSTALLED and not has_installed:
                     # Even if this fails, another role may have succeeded in the meantime.
                     has_installed = True
                     installation_error = self._install(connection)
                     loan.restart()
-                elif error.sqlstate in refusals.NOT_INSTALLED and installation_error:
+                elif error.sqlstate in errors.NOT_INSTALLED and installation_error:
                     raise installation_error from None
                 else:
                     raise self._refused(error, connection) from None
@@ -278,7 +278,7 @@ class Server:
                 raise clock_jump_error()
             if now_seconds() >= until:
                 # Earlier statements of the request may have had their effect.
-                raise refusals.no_response(self.settings.target)
+                raise errors.no_response(self.settings.target)
 
     def _follow_up(
         self, connection: Connection, values: list[str], loan: Loan, asked_at: float
@@ -317,12 +317,12 @@ class Server:
         try:
             connection.query(_READ_COMMITTED + DDL, now_seconds() + self._timeout_seconds)
         except StatementError as error:
-            return refusals.of_installation(error, self.settings.target, connection.hello.role)
+            return errors.of_installation(error, self.settings.target, connection.hello.role)
         return None
 
     def _refused(self, error: StatementError, connection: Connection) -> BackendError:
         target = self.settings.target
-        if error.sqlstate != refusals.READ_ONLY:
-            return refusals.of_statement(error, target, connection.hello.role)
+        if error.sqlstate != errors.READ_ONLY:
+            return errors.of_statement(error, target, connection.hello.role)
         connection.close()  # After a failover, a new connection may lead to the new primary.
-        return refusals.of_standby(target, was_reached=True)
+        return errors.of_standby(target, was_reached=True)

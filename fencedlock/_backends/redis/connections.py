@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.refusals import Meaning, meaning_of
+from fencedlock._backends.redis.errors import Meaning, meaning_of
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.failures import record_attempt

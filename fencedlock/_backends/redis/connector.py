@@ -19,6 +19,14 @@ from typing import Any
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.clients import REDIS_PORT, Endpoint
+from fencedlock._backends.redis.errors import (
+    NO_TLS_ADVICE,
+    Meaning,
+    format_in,
+    meaning_of,
+    tls_fault,
+    words_of,
+)
 from fencedlock._backends.redis.first_connection import (
     NO_HANDSHAKE,
     NO_REPLY,
@@ -30,20 +38,12 @@ from fencedlock._backends.redis.first_connection import (
     replies_without_tls,
 )
 from fencedlock._backends.redis.redis_py import ClientConnection, with_socket_wrapper
-from fencedlock._backends.redis.refusals import (
-    NO_TLS_ADVICE,
-    Meaning,
-    format_in,
-    meaning_of,
-    tls_fault,
-    words_of,
-)
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import BoundedSocket, Wire
 from fencedlock._core.failures import as_final
 from fencedlock._core.formats import newer_format
+from fencedlock._core.messages import for_several_processes
 from fencedlock._core.passwords import Password
-from fencedlock._core.wording import for_several_processes
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler

@@ -6,7 +6,7 @@ import socket
 import ssl
 
 from fencedlock._backends.redis.clients import Endpoint
-from fencedlock._backends.redis.refusals import (
+from fencedlock._backends.redis.errors import (
     CLUSTER_ADVICE,
     SENTINEL_ADVICE,
     causes_of,

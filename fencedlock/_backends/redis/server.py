@@ -21,7 +21,6 @@ from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of,
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.server_time import ServerTime
 from fencedlock._core.backend import BackendSettings
-from fencedlock._core.checks import MAX_TTL_SECONDS
 from fencedlock._core.claims import Claim, Hold, client_id_of
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._core.responses import (
@@ -34,6 +33,7 @@ from fencedlock._core.responses import (
     Waiting,
 )
 from fencedlock._core.shared_locks import Allocation, refusal
+from fencedlock._core.validation import MAX_TTL_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendError, FencedLockError
 

@@ -4,7 +4,7 @@
 
 -- Removes the remaining fields of a shared lock and returns true. Returns false, and removes
 -- nothing, if the shared lock has a holder or a waiter.
-local function forget_idle_pool()
+local function forget_idle_shared_lock()
   local fields, expired = call('HGETALL', lock), {}
   for at = 1, #fields, 2 do
     if string.sub(fields[at], 1, 5) == 'held ' then
