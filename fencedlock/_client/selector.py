@@ -21,7 +21,7 @@ from fencedlock._runtime.client_state import ClientState
 from fencedlock._token import split_slot
 
 
-class Route:
+class ClientSelector:
     """The client of one name. All specs of that name that have no client of their own share it.
 
     :attr:`client` and :attr:`state` change together, under ``STATE_MUTEX``.
@@ -34,7 +34,7 @@ class Route:
         self.client: Client | None = None
         self.state: ClientState | None = None
         self.pins: dict[object, None] = {}
-        """A key for each acquisition in progress, which keeps the route from moving.
+        """A key for each acquisition in progress, which keeps the selector from moving.
 
         :meth:`follow` adds the key. The acquisition deletes it when it has its hold or has failed.
 
@@ -65,10 +65,10 @@ class Route:
             return self.client
 
     def covers(self, state: ClientState, hold: Hold) -> bool:
-        """Return False for a valid hold in a client that the route has left.
+        """Return False for a valid hold in a client that the selector has left.
 
         Only a lock that was given this client can have acquired such a hold. To reenter it would
-        not exclude the locks that use the route.
+        not exclude the locks that use the selector.
         """
         return state is self.state or state.closed or not hold.is_active()
 
@@ -98,19 +98,19 @@ class Route:
         return any(hold.is_active() and hold.owner.alive() for hold in holds)
 
 
-_routes: weakref.WeakValueDictionary[str, Route] = weakref.WeakValueDictionary()
-"""The routes by name. Any thread adds to them, under ``STATE_MUTEX``."""
+_selectors: weakref.WeakValueDictionary[str, ClientSelector] = weakref.WeakValueDictionary()
+"""The selectors by name. Any thread adds to them, under ``STATE_MUTEX``."""
 
 
-def route_of(name: str) -> Route:
-    """Return the route of a name. It lasts for as long as somebody refers to it."""
+def selector_of(name: str) -> ClientSelector:
+    """Return the selector of a name. It lasts for as long as somebody refers to it."""
     if sys.is_finalizing():
         raise finalizing_error(name)
     if not initialized[0]:
         reset_if_forked()
-    created = Route(name)
+    created = ClientSelector(name)
     with STATE_MUTEX:
-        return _routes.setdefault(name, created)
+        return _selectors.setdefault(name, created)
 
 
 def default_client_for(lock: str) -> Client:
@@ -118,13 +118,13 @@ def default_client_for(lock: str) -> Client:
 
     While this process holds the lock, that can be an earlier default client.
     """
-    return route_of(split_slot(lock).name).follow()
+    return selector_of(split_slot(lock).name).follow()
 
 
 def _forget_pins() -> None:
     """In a forked child, forget the acquisitions of the parent's threads."""
-    for route in list(_routes.values()):
-        route.pins.clear()
+    for selector in list(_selectors.values()):
+        selector.pins.clear()
 
 
 in_child("clients", _forget_pins)

@@ -142,7 +142,7 @@ class _Stage:
         def ask_on_another(_wire: object, packed: bytes) -> object:
             return backend.connections.ask(packed, TTL_SECONDS)
 
-        backend.connections.converse(ping, TTL_SECONDS, now_seconds(), talk=ask_on_another)
+        backend.connections.execute(ping, TTL_SECONDS, now_seconds(), exchange=ask_on_another)
 
     def works(self) -> bool:
         """Return True if another thread can use the client, and nobody holds its mutex."""

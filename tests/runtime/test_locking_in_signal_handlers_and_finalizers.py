@@ -387,7 +387,7 @@ def test_a_handler_that_interrupts_an_inspection_leaves_the_backlog(
         fencedlock.Lock(stage.name, client=stage.other),
     )
     backend: Any = stage.client._state.backend
-    converse = backend.connections.converse
+    execute = backend.connections.execute
 
     def await_waiters(count: int) -> None:
         eventually(lambda: len(stage.other.inspect(stage.name).waiters) == count, 20)
@@ -400,16 +400,16 @@ def test_a_handler_that_interrupts_an_inspection_leaves_the_backlog(
 
     def interrupted(*arguments: object, **options: object) -> object:
         if threading.current_thread() is threading.main_thread():
-            monkeypatch.setattr(backend.connections, "converse", converse)
+            monkeypatch.setattr(backend.connections, "execute", execute)
             visit(lock)
-        return converse(*arguments, **options)
+        return execute(*arguments, **options)
 
     theirs.acquire()
     for count in (1, 2):  # the first thread needs no local queue, and the second fills it
         stage.pool.submit(visit, lock)
         await_waiters(count)
     released = stage.pool.submit(release_for_the_handler)
-    monkeypatch.setattr(backend.connections, "converse", interrupted)
+    monkeypatch.setattr(backend.connections, "execute", interrupted)
     lock.info()
     released.result()
 

@@ -217,7 +217,7 @@ class Server:
             connection = None
             try:
                 connection = self.pool.take(loan)
-                reply = self._converse(connection, statements, loan)
+                reply = self._execute(connection, statements, loan)
                 return reply._replace(is_replayed=True) if is_replayed else reply
             except BackendUnavailableError as error:
                 is_replayed = is_replayed or was_sent(error)
@@ -244,7 +244,7 @@ class Server:
                     self.pool.give_back(loan)
                     raise
 
-    def _converse(self, connection: Connection, statements: Statements, loan: Loan) -> Reply:
+    def _execute(self, connection: Connection, statements: Statements, loan: Loan) -> Reply:
         """Send a request, and again after each refusal that the client can remedy."""
         late = 0
         has_installed = False

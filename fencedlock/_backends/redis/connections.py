@@ -159,7 +159,7 @@ class Connections:
         If ``first`` is given, that command is sent beforehand on the same connection.
         """
 
-        def talk(wire: Wire, packed: bytes) -> Any:
+        def exchange(wire: Wire, packed: bytes) -> Any:
             try:
                 if first:
                     wire.ask(first)
@@ -167,7 +167,7 @@ class Connections:
             except self._connector.exceptions.ResponseError as error:
                 return error  # Raising it here would close a healthy connection.
 
-        reply = self.converse(packed, timeout_seconds, now_seconds(), 1, talk)[0]
+        reply = self.execute(packed, timeout_seconds, now_seconds(), 1, exchange)[0]
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
@@ -216,13 +216,13 @@ class Connections:
             self._wake_waiter_or_close()
         return reply
 
-    def converse(  # noqa: C901, PLR0912 - inlined, because every request runs it
+    def execute(  # noqa: C901, PLR0912 - inlined, because every request runs it
         self,
         packed: bytes,
         timeout_seconds: float,
         now: float,
         attempts: int = 1,
-        talk: Callable[[Wire, bytes], Any] | None = None,
+        exchange: Callable[[Wire, bytes], Any] | None = None,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,
@@ -238,7 +238,7 @@ class Connections:
             timeout_seconds: How long each attempt may wait for its reply.
             now: The current local time.
             attempts: How many attempts to make if the connection breaks or times out.
-            talk: The function that sends the commands on a :class:`Wire` and reads the reply. By
+            exchange: A function that sends the commands on a :class:`Wire` and reads the reply. By
                 default the reply is one line, as in :meth:`Wire.ask_lines`.
             repack: Encodes the commands again if a connection had to be opened. That connection may
                 lead to a different server, which must receive the raised floors.
@@ -273,7 +273,7 @@ class Connections:
                 if wire.timeout_seconds != seconds:
                     wire.limit(reply_seconds(wire, seconds))
                 sent += 1
-                if talk is None:  # This is the fast path of Wire.ask_lines() for one line.
+                if exchange is None:  # This is the fast path of Wire.ask_lines() for one line.
                     reply: Any = wire.exchange(packed, _LINE_BYTES)
                     if not (
                         reply[:1] in SIGNS
@@ -282,7 +282,7 @@ class Connections:
                     ):
                         reply = wire.lines(reply, 1)[0]
                 else:
-                    reply = talk(wire, packed)
+                    reply = exchange(wire, packed)
                 wire.replied(now)
                 if urgent and len(self._known) > MAX_CONNECTIONS and not lacks_script(reply):
                     self._close(wire)
@@ -591,21 +591,23 @@ class ConfirmedConnections(Connections):
         self._closing = (scripts.leave.head.encode(), scripts.shared.leave.head.encode())
         """The prefixes of a release that keeps the lock closed for a successor."""
 
-    def converse(
+    def execute(
         self,
         packed: bytes,
         timeout_seconds: float,
         now: float,
         attempts: int = 1,
-        talk: Callable[[Wire, bytes], Any] | None = None,
+        exchange: Callable[[Wire, bytes], Any] | None = None,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,
     ) -> tuple[Any, int]:
-        count = _script_calls(talk)
+        count = _script_calls(exchange)
         keeps_closed = True in [head in packed for head in self._closing]
         if not count or (packed.startswith(self._unconfirmed) and not keeps_closed):
-            return super().converse(packed, timeout_seconds, now, attempts, talk, repack, arguments)
+            return super().execute(
+                packed, timeout_seconds, now, attempts, exchange, repack, arguments
+            )
         wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
         wait = pack("WAIT", str(self._min_replicas), str(wait_ms))
 
@@ -613,7 +615,7 @@ class ConfirmedConnections(Connections):
             assert repack is not None
             return repack(*arguments) + wait
 
-        (*lines, confirmed), sent = super().converse(
+        (*lines, confirmed), sent = super().execute(
             packed + wait,
             timeout_seconds,
             now,
@@ -626,7 +628,7 @@ class ConfirmedConnections(Connections):
         # Without a promise, even an error of WAIT is ignored. It would hide the script's own error.
         if _any_starts_with(lines, (*_PROMISES, b"+released") if keeps_closed else _PROMISES):
             self._raise_unless_confirmed(confirmed, now)
-        return (lines[0] if talk is None else lines), sent
+        return (lines[0] if exchange is None else lines), sent
 
     def _raise_unless_confirmed(self, confirmed: LineReply, asked_at: float) -> None:
         """Raise BackendError unless this reply to ``WAIT`` names enough replicas."""
@@ -643,11 +645,11 @@ class ConfirmedConnections(Connections):
             raise error
 
 
-def _script_calls(talk: Callable[[Wire, bytes], object] | None) -> int:
-    """Return how many replies of one line ``talk`` reads, or 0 if it reads any other reply."""
-    if talk is None:
+def _script_calls(exchange: Callable[[Wire, bytes], object] | None) -> int:
+    """Return how many replies of one line ``exchange`` reads, or 0 if it reads any other reply."""
+    if exchange is None:
         return 1
-    count: int = talk.keywords.get("count", 0) if isinstance(talk, partial) else 0
+    count: int = exchange.keywords.get("count", 0) if isinstance(exchange, partial) else 0
     return count
 
 

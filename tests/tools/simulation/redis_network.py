@@ -224,7 +224,7 @@ class Connections:
         self.on_switch = callbacks.on_switch
 
     def ask(self, packed: bytes, timeout_seconds: float) -> Any:
-        reply = self.converse(packed, timeout_seconds, now_seconds(), 1, self._ask)[0]
+        reply = self.execute(packed, timeout_seconds, now_seconds(), 1, self._ask)[0]
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
@@ -232,13 +232,13 @@ class Connections:
     def _ask(self) -> None:
         """Marks a request whose reply may have any form."""
 
-    def converse(
+    def execute(
         self,
         packed: bytes,
         timeout_seconds: float,
         now: float,
         attempts: int = 1,
-        talk: Any = None,
+        exchange: Any = None,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         _urgent: bool = False,
@@ -253,7 +253,7 @@ class Connections:
                 packed, by_text = with_text(packed), True
                 continue
             if outcome == OK:
-                return (replies if isinstance(talk, partial) else replies[0]), sent + 1
+                return (replies if isinstance(exchange, partial) else replies[0]), sent + 1
             self.on_failure()
             sent += outcome != REFUSED
             self._place = (-1, -1)

@@ -108,20 +108,20 @@ class _AskingConnections:
     def __getattr__(self, name: str) -> object:
         return getattr(self._connections, name)
 
-    def converse(
+    def execute(
         self,
         packed: bytes,
         seconds: float,
         now: float,
         attempts: int = 1,
-        talk: Callable[[Wire, bytes], object] | None = None,
+        exchange: Callable[[Wire, bytes], object] | None = None,
         *_: object,
     ) -> tuple[object, int]:
         both = partial(Wire.ask_lines, count=2)
-        replies, sent = self._connections.converse(
+        replies, sent = self._connections.execute(
             pack("ASKING") + packed, seconds, now, attempts, both
         )
-        return (replies[1] if talk is None else replies[1:]), sent
+        return (replies[1] if exchange is None else replies[1:]), sent
 
     def ask(self, packed: bytes, timeout_seconds: float) -> object:
         return self._connections.ask(packed, timeout_seconds, first=pack("ASKING"))
