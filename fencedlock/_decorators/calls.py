@@ -7,16 +7,7 @@ import inspect
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from datetime import timedelta
-from typing import (
-    IO,
-    Any,
-    NamedTuple,
-    ParamSpec,
-    Protocol,
-    TypedDict,
-    TypeVar,
-    overload,
-)
+from typing import IO, Any, NamedTuple, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 from fencedlock._base.arguments import seconds_to_wait
 from fencedlock._base.handle import handle_of
@@ -25,10 +16,7 @@ from fencedlock._client.client import Client, state_of
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.validation import in_seconds
 from fencedlock._decorators.names import template
-from fencedlock._decorators.results import (
-    StreamCheck,
-    raise_if_unfinished,
-)
+from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.log import logger
 from fencedlock._runtime.owners import raise_if_no_task

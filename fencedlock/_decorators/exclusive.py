@@ -6,14 +6,7 @@ import functools
 from collections.abc import Callable
 from datetime import timedelta
 from importlib import import_module
-from typing import (
-    Any,
-    Literal,
-    ParamSpec,
-    TypeVar,
-    Unpack,
-    overload,
-)
+from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from fencedlock._base.locks import BaseLock
 from fencedlock._client.client import Client

@@ -6,14 +6,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta
 from importlib import import_module
-from typing import (
-    Any,
-    Literal,
-    ParamSpec,
-    TypeVar,
-    Unpack,
-    overload,
-)
+from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from fencedlock._base.arguments import checked_count
 from fencedlock._base.handle import handle_of

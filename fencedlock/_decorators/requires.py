@@ -4,23 +4,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable
-from typing import (
-    Any,
-    ParamSpec,
-    TypeVar,
-    cast,
-)
+from typing import Any, ParamSpec, TypeVar, cast
 
 from fencedlock._base.handle import ObjectOwned
 from fencedlock._core.claims import Hold, Owner
-from fencedlock._decorators.calls import (
-    shape_of,
-)
+from fencedlock._decorators.calls import shape_of
 from fencedlock._decorators.names import raise_if_no_name, template
-from fencedlock._decorators.results import (
-    is_body_of,
-    name_of_function,
-)
+from fencedlock._decorators.results import is_body_of, name_of_function
 from fencedlock._platform.process import reset_if_forked
 from fencedlock._runtime.client_state import holds_named
 from fencedlock._runtime.loss import raise_if_lost

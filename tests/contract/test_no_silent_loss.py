@@ -290,10 +290,8 @@ def public_ways_to_hold(package: ModuleType) -> Iterator[object]:
             yield value
             for name, _ in inspect.getmembers(value, callable):
                 is_public = not name.startswith("_") or name in ("__enter__", "__aenter__")
-                # A method such as Client.RLock only creates an object of the class with that name.
-                is_factory = name in package.__all__
                 is_of_coroutine = issubclass(value, Coroutine) and hasattr(Coroutine, name)
-                if is_public and not (name in NOT_WAYS_TO_HOLD or is_factory or is_of_coroutine):
+                if is_public and not (name in NOT_WAYS_TO_HOLD or is_of_coroutine):
                     yield method_of(value, name)
 
 
