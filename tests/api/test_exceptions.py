@@ -23,6 +23,7 @@ CAUGHT_INSIDE = {
     "fencedlock._backends.redis.pipe.GarbledError(ValueError)",
     "fencedlock._cli.run._Signalled(BaseException)",
     "fencedlock.fencing.http._RefusedError(Exception)",
+    "fencedlock.testing._held.NotHeld(pytest.fail.Exception)",  # pytest catches it
 }
 """The private exceptions. The callers of the code that raises them catch and replace them.
 
