@@ -8,6 +8,7 @@ import operator
 import threading
 from collections.abc import Callable
 from datetime import timedelta
+from numbers import Real
 from typing import ParamSpec
 
 from fencedlock._core.validation import in_seconds, refuse_unknown
@@ -101,11 +102,28 @@ def seconds_to_wait(blocking: bool, timeout: float | timedelta) -> float:
 
 
 def lock_timeout(timeout: float | timedelta | None) -> float:
-    """Return the ``timeout`` for ``Lock.acquire``, where -1 means no limit.
+    """Convert the timeout of any other public function to a ``timeout`` for ``Lock.acquire``.
 
-    Any other negative timeout, including a timedelta of -1 s, means one attempt.
+    None, -1 and a time that is too long for ``acquire``, such as infinity, mean no limit, and give
+    -1. Any other negative timeout, including a timedelta of -1 s, means one attempt, and gives 0.
+
+    Raises:
+        ConfigurationError: The timeout is NaN, a bool, or not a real number or a timedelta.
     """
-    return -1 if timeout is None or timeout in (-1, math.inf) else max(in_seconds(timeout), 0)
+    if timeout is None:
+        return -1
+    seconds = in_seconds(timeout)
+    # Real comes last because it is slow to check. NaN fails all the comparisons.
+    if isinstance(seconds, (int, float, Real)) and not isinstance(seconds, bool):
+        if 0 <= seconds <= threading.TIMEOUT_MAX:
+            return float(seconds)
+        if timeout == -1 or seconds > 0:
+            return -1
+        if seconds < 0:
+            return 0.0
+    raise ConfigurationError(
+        f"a timeout must be a number of seconds, a timedelta or None, not {timeout!r:.80}"
+    )
 
 
 def checked_count(what: str, count: int, least: int, most: int) -> int:

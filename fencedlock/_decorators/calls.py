@@ -9,12 +9,11 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from datetime import timedelta
 from typing import IO, Any, NamedTuple, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
-from fencedlock._base.arguments import seconds_to_wait
+from fencedlock._base.arguments import lock_timeout
 from fencedlock._base.handle import handle_of
 from fencedlock._base.permits import BasePermit
 from fencedlock._client.client import Client, state_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.validation import in_seconds
 from fencedlock._decorators.names import template
 from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
@@ -201,10 +200,5 @@ def _checked_timeout(busy: str, timeout: float | timedelta | None) -> float | No
         )
     if timeout is None:
         return None if busy == "wait" else 0.0
-    try:
-        seconds_to_wait(True, timeout)
-    except (ValueError, OverflowError, TypeError) as error:
-        raise ConfigurationError(
-            f"timeout must be a number of seconds or a timedelta: {error}"
-        ) from error
-    return None if timeout == -1 else in_seconds(timeout)
+    seconds = lock_timeout(timeout)
+    return None if seconds == -1 else seconds

@@ -83,7 +83,7 @@ def exclusive(
               a Celery task, it raises :class:`AcquireTimeoutError`.
 
         timeout: The maximum time to wait, in seconds or as a ``timedelta``. By default,
-            ``busy="wait"`` waits forever and the other modes try once.
+            ``busy="wait"`` waits forever and the other modes try once. See :ref:`timeout-values`.
         at_least: Keep the lock unavailable for at least this long (seconds or a ``timedelta``) from
             the start of the function, even if the function returns or raises sooner. Use it with
             ``busy="skip"``, so that a scheduled job runs only once on hosts whose clocks differ

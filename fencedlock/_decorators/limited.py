@@ -74,7 +74,7 @@ def limited(
         busy: What a call does if no permit is free when the timeout expires. The choices are
             ``"wait"`` (the default), ``"skip"`` and ``"retry"``. See :func:`exclusive`.
         timeout: The maximum time to wait, in seconds or as a ``timedelta``. By default,
-            ``busy="wait"`` waits forever and the other modes try once.
+            ``busy="wait"`` waits forever and the other modes try once. See :ref:`timeout-values`.
         client: The client of the lock server. Defaults to the default client at the time of each
             call.
         ttl: The length of the lease in seconds or as a ``timedelta``. Defaults to the client's

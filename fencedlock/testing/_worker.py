@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from datetime import timedelta
 from functools import cached_property  # noqa: TID251 - for the main thread only
 
 import pytest
 
-from fencedlock._base.arguments import lock_timeout
 from fencedlock._base.handle import handle_of
 from fencedlock._base.spec import LockSpec
 from fencedlock._client.client import Client, state_of
@@ -65,17 +63,16 @@ class Worker:
         self,
         name: str,
         permit_request: PermitRequest,
-        timeout: float | timedelta | None = None,
+        timeout: float = -1,
         note: str = "",
     ) -> ObjectOwnedLock:
         """Acquire a lock, and return it. Raises AcquireTimeoutError."""
         hold = self.new_lock(name, permit_request)
         if note:
             add_note(hold, note)
-        seconds = lock_timeout(timeout)
         with Wait(self.client, [name]):
-            if not hold.acquire(timeout=seconds):
-                raise handle_of(hold).timeout_error(seconds)
+            if not hold.acquire(timeout=timeout):
+                raise handle_of(hold).timeout_error(timeout)
         return hold
 
     def new_lock(self, name: str, permit_request: PermitRequest) -> ObjectOwnedLock:
@@ -90,7 +87,7 @@ class Worker:
             self._specs[name] = LockSpec(name, HOLD, self.client)
         return Permit(self._specs[name], permit_request, None)
 
-    def enter_group(self, group: str, timeout: float | None = None) -> ObjectOwnedLock:
+    def enter_group(self, group: str, timeout: float = -1) -> ObjectOwnedLock:
         """Become a member of a group of workers, until the returned lock is released.
 
         If the backend has no shared locks, each member holds a lock of its own.
