@@ -62,8 +62,7 @@ def assert_refuses_with(manager: Any) -> None:
         assert not isinstance(each, AbstractContextManager)
 
 
-def test_clients_and_drop_ins_support_only_one_statement(raw: redis.Redis) -> None:
-    assert_refuses_async_with(fencedlock.default_client())
+def test_drop_ins_support_only_one_statement(raw: redis.Redis) -> None:
     assert_refuses_async_with(redis_py.Lock(raw, "x"))
     assert_refuses_with(redis_py.AsyncLock(redis.asyncio.Redis(), "x"))
     redis_lock = pytest.importorskip("fencedlock.compat.redis_lock", exc_type=ImportError)

@@ -311,6 +311,23 @@ def test_close_during_the_first_request_leaves_the_lock_free(
     assert [info.name for info in other.locks(f"{name}/")] == []
 
 
+def test_async_with_closes_the_client_after_an_error(connect: Connect, name: str) -> None:
+    client, other = connect("memory://"), connect("memory://")
+    lock = fencedlock.asyncio.Lock(name, client=client)
+
+    async def main() -> None:
+        async with client as entered:
+            assert entered is client
+            await lock.acquire()
+            assert other.inspect(name).locked
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(main())
+    assert client.closed
+    assert not other.inspect(name).locked
+
+
 def test_aclose_cancels_a_cancelling_block_and_calls_on_lost(
     server: LockServer, connect: Connect, name: str
 ) -> None:
