@@ -440,3 +440,17 @@ def test_a_read_to_write_upgrade_in_an_atomic_request_is_rejected(
 ) -> None:
     project.database["ATOMIC_REQUESTS"] = True
     assert "Ran 2 tests" in project.run(READING_AND_WRITING, "test", "shop.models", url=url)
+
+
+TWO_CONNECTIONS = """
+from fencedlock._client.client import state_of
+
+for client in (fencedlock.default_client(), fencedlock.connect("django://", max_connections=2)):
+    print(state_of(client).backend.diagnose(60).describe())
+"""
+
+
+@pytest.mark.slow
+def test_max_connections_applies_in_the_url_and_as_an_argument(project: Project) -> None:
+    output = project.run(TWO_CONNECTIONS, "check", url="django://?max_connections=2")
+    assert output.count("max_connections=2 leaves no connection for notifications") == 2
