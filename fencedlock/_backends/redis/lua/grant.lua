@@ -56,11 +56,13 @@ local function read_lock()
   }
 end
 
--- Removes the fields that belong only to the last hold.
+-- Removes the optional fields that belong only to the last hold.
 -- was: see read_lock. was.abandoned is the value that the next holder must receive.
 local function forget_hold(was)
-  if was.more == 'a' then
-    call('HDEL', lock, 'count', 'operation', was.abandoned == '0' and 'abandoned' or 'count')
+  if was.more == 'a' and was.abandoned == '0' then
+    call('HDEL', lock, 'operation', 'abandoned')
+  elseif was.more == 'a' then
+    call('HDEL', lock, 'operation')
   end
   if was.abandoned == '1' then
     call('HSET', lock, 'abandoned', '1')
@@ -72,7 +74,7 @@ end
 -- The owner is written first, so nothing has changed if memory or a permission is missing.
 local function grant(was, channels, claim, holder, since_us, span_ms, floor)
   local token = next_token(was.issued, was.ahead_us, floor, channels)
-  call('HSET', lock, 'owner', claim, 'token', token, 'holder', holder)
+  call('HSET', lock, 'owner', claim, 'token', token, 'holder', holder, 'count', '1')
   call('PEXPIRE', lock, MEMORY_MS)
   retain_if_ahead(token)
   if token ~= since_us or span_ms ~= lease_of(holder) then
