@@ -27,7 +27,7 @@ end
 -- ahead_us        how many µs tokens are ahead of the clock
 -- hold_abandoned  '1' if the hold before the current one ended without a release, otherwise '0'
 -- abandoned       the value of hold_abandoned for the next hold
--- more            see keys.lua
+-- more            what else may be stored: nil (nothing), 'q' (waiters) or 'a' (anything)
 -- kind            nil, unless the name is a shared lock (see shared_lock.lua)
 local function read_lock()
   local owner, token, holder, beat, abandoned, ahead, more, kind =

@@ -7,6 +7,7 @@ end
 
 -- Returns the remaining time and the full length of the lease of the hold with this token, in ms.
 -- The remaining time can exceed the full length if the server's clock was set back.
+-- holder and beat are the hash's fields of these names. beat records the last renewal.
 local function left_of_lease(token, holder, beat)
   local of, since_us, span_ms = string.match(beat or '', '^(%S+) (%S+) (%d+)$')
   if of ~= token then

@@ -40,9 +40,9 @@ end
 -- this lock was refused recently. refused is 1 in the latter case, and if the caller's own scripts
 -- may not publish.
 local function with_advice(reply, channels, place)
-  local mute = call('HGET', lock, 'mute')
-  local is_refused = mute and math.abs(now_us - mute) < MUTE_US
-  if mute and not is_refused then
+  local publish_failed_at = call('HGET', lock, 'mute')
+  local is_refused = publish_failed_at and math.abs(now_us - publish_failed_at) < MUTE_US
+  if publish_failed_at and not is_refused then
     call('HDEL', lock, 'mute') -- so that the fast path of a wait applies again
   end
   if is_refused or string.sub(channels, 2, 2) ~= ' ' then
