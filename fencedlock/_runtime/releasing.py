@@ -116,7 +116,7 @@ def send_release_in_loop(
     """Begin the attempts without blocking. Any thread may call ``on_end`` with their outcome."""
     seconds = _begin_attempt(state, hold)
     if seconds:
-        calls.release(hold, seconds, partial(_retry_or_end, state, hold, calls, on_end, 1))
+        calls.release(hold, seconds, partial(_retry_or_end, state, hold, calls, on_end, attempts=1))
     else:
         on_end(None)
 
@@ -126,12 +126,13 @@ def _retry_or_end(
     hold: Hold,
     calls: LoopCalls,
     on_end: Callable[[Outcome], object],
-    attempts: int,
     outcome: Outcome,
+    *,
+    attempts: int,
 ) -> None:
     seconds = _begin_retry(state, hold, outcome, attempts)
     if seconds:
-        then = partial(_retry_or_end, state, hold, calls, on_end, attempts + 1)
+        then = partial(_retry_or_end, state, hold, calls, on_end, attempts=attempts + 1)
         calls.release(hold, seconds, then)
     else:
         on_end(outcome)

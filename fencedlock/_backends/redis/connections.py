@@ -167,7 +167,9 @@ class Connections:
             except self._connector.exceptions.ResponseError as error:
                 return error  # Raising it here would close a healthy connection.
 
-        reply = self.execute(packed, timeout_seconds, now_seconds(), 1, exchange)[0]
+        reply, _ = self.execute(
+            packed, timeout_seconds, now_seconds(), attempts=1, exchange=exchange
+        )
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
@@ -221,6 +223,7 @@ class Connections:
         packed: bytes,
         timeout_seconds: float,
         now: float,
+        *,
         attempts: int = 1,
         exchange: Callable[[Wire, bytes], Any] | None = None,
         repack: Callable[..., bytes] | None = None,
@@ -596,6 +599,7 @@ class ConfirmedConnections(Connections):
         packed: bytes,
         timeout_seconds: float,
         now: float,
+        *,
         attempts: int = 1,
         exchange: Callable[[Wire, bytes], Any] | None = None,
         repack: Callable[..., bytes] | None = None,
@@ -606,7 +610,13 @@ class ConfirmedConnections(Connections):
         keeps_closed = True in [head in packed for head in self._closing]
         if not count or (packed.startswith(self._unconfirmed) and not keeps_closed):
             return super().execute(
-                packed, timeout_seconds, now, attempts, exchange, repack, arguments
+                packed,
+                timeout_seconds,
+                now,
+                attempts=attempts,
+                exchange=exchange,
+                repack=repack,
+                arguments=arguments,
             )
         wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
         wait = pack("WAIT", str(self._min_replicas), str(wait_ms))
@@ -619,11 +629,11 @@ class ConfirmedConnections(Connections):
             packed + wait,
             timeout_seconds,
             now,
-            attempts,
-            partial(Wire.ask_lines, count=count + 1),
-            None if repack is None else pack_again,
-            arguments,
-            urgent,
+            attempts=attempts,
+            exchange=partial(Wire.ask_lines, count=count + 1),
+            repack=None if repack is None else pack_again,
+            arguments=arguments,
+            urgent=urgent,
         )
         # Without a promise, even an error of WAIT is ignored. It would hide the script's own error.
         if _any_starts_with(lines, (*_PROMISES, b"+released") if keeps_closed else _PROMISES):

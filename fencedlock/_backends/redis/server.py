@@ -305,7 +305,9 @@ class RedisServer(ServerTime):
 
         The reply is one line, including its type byte and its line end.
         """
-        reply, sent = self.connections.execute(packed, timeout_seconds, now_seconds(), attempts)
+        reply, sent = self.connections.execute(
+            packed, timeout_seconds, now_seconds(), attempts=attempts
+        )
         if type(reply) is not bytes:
             raise self.refused(reply)
         return reply, sent

@@ -224,7 +224,7 @@ class Connections:
         self.on_switch = callbacks.on_switch
 
     def ask(self, packed: bytes, timeout_seconds: float) -> Any:
-        reply = self.execute(packed, timeout_seconds, now_seconds(), 1, self._ask)[0]
+        reply, _ = self.execute(packed, timeout_seconds, now_seconds(), exchange=self._ask)
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
@@ -237,11 +237,12 @@ class Connections:
         packed: bytes,
         timeout_seconds: float,
         now: float,
+        *,
         attempts: int = 1,
         exchange: Any = None,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
-        _urgent: bool = False,
+        urgent: bool = False,  # noqa: ARG002 - the simulated pool is never full
     ) -> tuple[Any, int]:
         sent, began_at, until, again, by_text = 0, now, now + timeout_seconds, False, False
         while True:

@@ -111,15 +111,16 @@ class _AskingConnections:
     def execute(
         self,
         packed: bytes,
-        seconds: float,
+        timeout_seconds: float,
         now: float,
+        *,
         attempts: int = 1,
         exchange: Callable[[Wire, bytes], object] | None = None,
-        *_: object,
+        **_: object,
     ) -> tuple[object, int]:
         both = partial(Wire.ask_lines, count=2)
         replies, sent = self._connections.execute(
-            pack("ASKING") + packed, seconds, now, attempts, both
+            pack("ASKING") + packed, timeout_seconds, now, attempts=attempts, exchange=both
         )
         return (replies[1] if exchange is None else replies[1:]), sent
 
