@@ -49,12 +49,13 @@ class FencedLockError(Exception):
         message: What happened, and what to do about it. Defaults to an empty string.
         lock: The name of the lock. Defaults to None.
         token: The fencing token involved. Defaults to None.
-        owner: The unique ID of the acquisition. Defaults to None.
+        acquisition_id: The unique ID of the acquisition. Defaults to None.
 
     Attributes:
         lock: The name of the lock, or None if the error does not concern one lock.
         token: The :class:`~fencedlock.FencingToken` involved, or None.
-        owner: The unique ID of the acquisition, as in :attr:`fencedlock.LockInfo.owner`, or None.
+        acquisition_id: The unique ID of the acquisition, as in
+            :attr:`fencedlock.LockInfo.acquisition_id`, or None.
     """
 
     # Only fencedlock._core.failures reads and changes these.
@@ -69,12 +70,12 @@ class FencedLockError(Exception):
         *,
         lock: str | None = None,
         token: FencingToken | None = None,
-        owner: str | None = None,
+        acquisition_id: str | None = None,
     ) -> None:
         super().__init__(message)
         self.lock = lock
         self.token = token
-        self.owner = owner
+        self.acquisition_id = acquisition_id
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuild, (type(self), self.args, self.__dict__)
@@ -148,7 +149,7 @@ class StaleTokenError(FencedLockError):
         stored: The number of the higher token. Defaults to None.
         lock: The name of the lock. Defaults to None.
         token: The fencing token involved. Defaults to None.
-        owner: The unique ID of the acquisition. Defaults to None.
+        acquisition_id: The unique ID of the acquisition. Defaults to None.
 
     Attributes:
         presented: The number of the rejected token. None if a task queue has rebuilt the exception
@@ -166,9 +167,9 @@ class StaleTokenError(FencedLockError):
         stored: int | None = None,
         lock: str | None = None,
         token: FencingToken | None = None,
-        owner: str | None = None,
+        acquisition_id: str | None = None,
     ) -> None:
-        super().__init__(message, lock=lock, token=token, owner=owner)
+        super().__init__(message, lock=lock, token=token, acquisition_id=acquisition_id)
         self.presented = presented
         self.stored = stored
 

@@ -58,15 +58,15 @@ def add_context(
     *,
     lock: str | None = None,
     token: FencingToken | None = None,
-    owner: str | None = None,
+    acquisition_id: str | None = None,
 ) -> None:
     """Set the attributes that were not known where the error was created."""
     if lock is not None:
         error.lock = lock
     if token is not None:
         error.token = token
-    if owner is not None:
-        error.owner = owner
+    if acquisition_id is not None:
+        error.acquisition_id = acquisition_id
 
 
 def add_as_note(failure: FencedLockError, error: BaseException | None) -> bool:

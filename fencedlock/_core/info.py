@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 DETACHED = "detached:"
-"""The prefix of the owner of a detached hold. The digest of the hold's secret follows it."""
+"""The prefix of a detached hold's acquisition ID. The digest of the hold's secret follows it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Waiter:
     """A caller that is waiting for a lock, as listed in :attr:`LockInfo.waiters`."""
 
-    owner: str
+    acquisition_id: str
     """The unique ID of this attempt to acquire the lock."""
     holder: str
     """The waiter's host name, process ID and native thread ID, separated by slashes."""
@@ -29,11 +29,11 @@ class Waiter:
 class Holder:
     """A current holder of a lock, as listed in :attr:`LockInfo.holders`."""
 
-    owner: str
+    acquisition_id: str
     """The unique ID of this acquisition."""
     holder: str
     """The holder's host name, process ID and native thread ID, separated by slashes."""
-    token: int
+    token_number: int
     """The number of the holder's fencing token."""
     remaining: float
     """The seconds until the holder's lease expires, unless it is renewed."""
@@ -73,8 +73,8 @@ class Blocker:
     """What the session is doing, for example ``"active"`` or ``"idle in transaction"``."""
     since: float | None
     """When the transaction began, as a Unix timestamp in seconds."""
-    token: int
-    """The token to pass to :meth:`Client.force_release` in order to end the transaction.
+    token_number: int
+    """The token number to pass to :meth:`Client.force_release` in order to end the transaction.
 
     It is the token that the transaction has checked, or else the latest token of the lock.
     """
@@ -96,18 +96,18 @@ class LockInfo:
     """A snapshot of one lock's state, as returned by :meth:`Client.inspect`.
 
     A semaphore or a read-write lock can have several holders. :attr:`holders` lists all of them,
-    and fields such as :attr:`holder` and :attr:`token` describe the first.
+    and fields such as :attr:`holder` and :attr:`token_number` describe the first.
     """
 
     name: str
     """The name of the lock."""
     locked: bool
     """True if the lock is held, or is being kept unavailable by ``release(keep=...)``."""
-    owner: str | None
+    acquisition_id: str | None
     """The unique ID of the current acquisition, or None if the lock is free.
 
     The value is ``"kept"`` while ``release(keep=...)`` keeps the lock unavailable. ``holder`` and
-    ``token`` then describe the holder that released the lock.
+    ``token_number`` then describe the holder that released the lock.
     """
     holder: str | None
     """The holder's host name, process ID and native thread ID, or None if the lock is free.
@@ -115,9 +115,9 @@ class LockInfo:
     For a detached lock, the value identifies the thread that detached the lock. On Redis, a very
     long host name can leave no room for the thread ID.
     """
-    token: int | None
+    token_number: int | None
     """The number of the holder's fencing token, or None if the lock is free."""
-    count: int
+    depth: int
     """The holder's reentrancy depth, or 0 if the lock is free."""
     remaining: float
     """The seconds until the lease expires unless it is renewed, or 0 if the lock is free."""
@@ -150,27 +150,28 @@ class LockInfo:
     @property
     def holders(self) -> tuple[Holder, ...]:
         """All current holders, in the order of their tokens. Empty if the lock is free."""
-        if self._holders or self.owner is None or self.token is None:
+        if self._holders or self.acquisition_id is None or self.token_number is None:
             return self._holders
         holder = Holder(
-            owner=self.owner,
+            acquisition_id=self.acquisition_id,
             holder=self.holder or "",
-            token=self.token,
+            token_number=self.token_number,
             remaining=self.remaining,
             held_since=self.held_since or 0.0,
-            _grant=self.token,
+            _grant=self.token_number,
         )
         return (holder,)
 
     @property
     def detached(self) -> bool:
         """True if the holder has called ``detach()`` and nobody has attached the lock yet."""
-        return self.owner is not None and self.owner.startswith(DETACHED)
+        return self.acquisition_id is not None and self.acquisition_id.startswith(DETACHED)
 
 
 def tokens_in_use(info: LockInfo) -> list[int]:
     """Return the tokens of the holders and the blockers, lowest first."""
-    return sorted({each.token for each in info.holders} | {each.token for each in info.blockers})
+    held = {each.token_number for each in info.holders}
+    return sorted(held | {each.token_number for each in info.blockers})
 
 
 class Detail(Enum):

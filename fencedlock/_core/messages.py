@@ -32,7 +32,7 @@ def who(holder: str) -> str:
 
 def holder_has_left(info: LockInfo) -> bool:
     """Return True if a lock is busy although the process that it names no longer holds it."""
-    return info.detached or info.owner in (KEPT, LOST)
+    return info.detached or info.acquisition_id in (KEPT, LOST)
 
 
 def why_busy(info: LockInfo) -> str:
@@ -43,7 +43,7 @@ def why_busy(info: LockInfo) -> str:
     if info.detached:
         cause = "detached it"
     else:
-        cause = "released it" if info.owner == KEPT else "lost it (lock_delay)"
+        cause = "released it" if info.acquisition_id == KEPT else "lost it (lock_delay)"
     time_left = f" for another {info.remaining:.0f} s" if info.remaining >= 1 else ""
     return f"kept{time_left} after {holder} {cause}"
 

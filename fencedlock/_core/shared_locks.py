@@ -94,9 +94,9 @@ class Allocation(NamedTuple):
     ) -> Holder:
         """Describe a hold with this allocation and these ``permits``."""
         return Holder(
-            owner=claim_id,
+            acquisition_id=claim_id,
             holder=who,
-            token=self.joined or grant,
+            token_number=self.joined or grant,
             remaining=remaining,
             held_since=since,
             _grant=grant,
@@ -135,7 +135,7 @@ def is_sponsored(permit_request: PermitRequest, holders: Sequence[Holder]) -> bo
     The sponsor must be a current holder. While there is a writer, the sponsor must be that writer.
     """
     writers = [each for each in holders if each.permits == WRITE]
-    return any(each.owner == permit_request.sponsor for each in writers or holders)
+    return any(each.acquisition_id == permit_request.sponsor for each in writers or holders)
 
 
 def free_slots(permits: int, holders: Sequence[Holder]) -> tuple[int, ...]:
@@ -155,10 +155,10 @@ def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> 
         return LockInfo(
             name=name,
             locked=False,
-            owner=None,
+            acquisition_id=None,
             holder=None,
-            token=None,
-            count=0,
+            token_number=None,
+            depth=0,
             remaining=0.0,
             issued=None,
             waiters=tuple(waiters),
@@ -168,12 +168,12 @@ def info_of(name: str, holders: Sequence[Holder], waiters: Sequence[Waiter]) -> 
     return LockInfo(
         name=name,
         locked=True,
-        owner=held[0].owner,
+        acquisition_id=held[0].acquisition_id,
         holder=held[0].holder,
-        token=held[0].token,
-        count=1,
+        token_number=held[0].token_number,
+        depth=1,
         remaining=held[0].remaining,
-        issued=held[-1].token,
+        issued=held[-1].token_number,
         waiters=tuple(waiters),
         held_since=held[0].held_since,
         kind=kind,

@@ -525,7 +525,7 @@ def _record_failure(
     if isinstance(error, BackendUnavailableError) and not state.closed:
         state.outage.began(error, state.backend.server_of(claim.bound))
     if isinstance(error, BackendError) and error.lock is None:
-        add_context(error, lock=claim.bound.name, owner=claim.id)
+        add_context(error, lock=claim.bound.name, acquisition_id=claim.id)
         error.args = (f"lock {error.lock!r}: {error.args[0]}", *error.args[1:])
     if isinstance(error, BackendUnavailableError) and claim.queue and not is_final(error):
         claim.queue.failed(claim, error)
@@ -536,7 +536,7 @@ def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
     if response.no_service:
         name = claim.bound.name
         raise BackendUnavailableError(
-            f"lock {name!r}: {response.no_service}", lock=name, owner=claim.id
+            f"lock {name!r}: {response.no_service}", lock=name, acquisition_id=claim.id
         )
 
 

@@ -22,7 +22,7 @@ def raise_if_deadlocked(entry: LockEntry, claim: Claim) -> None:
             f"waiting for lock {entry.name!r} would deadlock, because it is held by "
             f"{holder.name()} in the calling thread: {_remedy(holder)}",
             lock=entry.name,
-            owner=stuck[0].claim_id,
+            acquisition_id=stuck[0].claim_id,
         )
 
 
@@ -57,7 +57,7 @@ def raise_if_held_by_thread_of_loop(entry: LockEntry, claim: Claim) -> None:
                 f"{thread.name()}, which runs this event loop: release the lock before you run "
                 "the loop",
                 lock=entry.name,
-                owner=hold.claim_id,
+                acquisition_id=hold.claim_id,
             )
 
 

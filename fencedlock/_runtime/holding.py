@@ -119,7 +119,7 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float 
         state.scheduler.add(hold, 0.0)
         if isinstance(error, BackendError):
             token = hold.fencing_tokens[0]
-            add_context(error, lock=hold.bound.name, token=token, owner=hold.claim_id)
+            add_context(error, lock=hold.bound.name, token=token, acquisition_id=hold.claim_id)
         raise
     state.scheduler.add(hold, hold.renewal_interval_seconds)
 

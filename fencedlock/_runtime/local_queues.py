@@ -351,7 +351,7 @@ class LocalQueue:
 def _copy_for(claim: Claim, error: BackendUnavailableError) -> BackendUnavailableError:
     """Return a copy of a member's error that a claim in the backlog can raise as its own."""
     own = copy.copy(error)
-    add_context(own, owner=claim.id)
+    add_context(own, acquisition_id=claim.id)
     return own
 
 

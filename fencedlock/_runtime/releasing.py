@@ -256,7 +256,7 @@ def _undo_detachment(
     tokens = sorted({hold.server_token, hold.token})
     if not hold.is_settled and now_seconds() < hold.closed_until:
         info = hold.bound.inspect(timeout_seconds, Detail.LOCK_HOLDER)
-        exists = info.locked and info.token in tokens
+        exists = info.locked and info.token_number in tokens
         _read_late_response(state, hold, RELEASED if exists else NotOurs())
     for token in tokens:
         hold.bound.force_release(token, timeout_seconds)

@@ -71,7 +71,7 @@ def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
     else:
         held = why_busy(info) if info.holder else "no holder"
         if info.holder and not holder_has_left(info):
-            held += f" with token {info.token}"
+            held += f" with token {info.token_number}"
         if info.blockers:
             held += f"; {blocked_by(info)}"
         held += f"; {counted(len(info.waiters), 'waiter')}"

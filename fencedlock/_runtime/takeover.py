@@ -78,19 +78,22 @@ def take_over(
     try:
         info = bound.inspect(timeout_seconds, Detail.NO_LEASES)
         for holder in info.holders:
-            process = neighbour_of(holder.owner, state.client_id)
+            process = neighbour_of(holder.acquisition_id, state.client_id)
             if process is None or not has_ended(process):
                 processes.append(process)
             elif (
                 info.kind == "lock"
-                and bound.inspect(timeout_seconds, Detail.LOCK_HOLDER).owner != holder.owner
+                and bound.inspect(timeout_seconds, Detail.LOCK_HOLDER).acquisition_id
+                != holder.acquisition_id
             ):
                 # The process passed the lock on before it ended, possibly with the same token.
                 return take_over(state, bound, timeout_seconds, claim_id)
             elif bound.force_release(grant_of(holder), timeout_seconds):
                 text = "lock %r was taken from %s, because that process has exited (token %d)"
-                logger.warning(text, bound.name, who(holder.holder.partition(" ")[0]), holder.token)
-        waiters = [waiter.owner for waiter in info.waiters]
+                logger.warning(
+                    text, bound.name, who(holder.holder.partition(" ")[0]), holder.token_number
+                )
+        waiters = [waiter.acquisition_id for waiter in info.waiters]
         if isinstance(bound, QueuedLock):
             neighbours = {each: neighbour_of(each, state.client_id) for each in waiters}
             dead = {each for each, process in neighbours.items() if process and has_ended(process)}

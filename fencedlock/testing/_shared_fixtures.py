@@ -58,7 +58,7 @@ class SharedFixtures:
         """Discard the test's shared fixtures whose makers have died."""
         for name, (token, request) in self._borrowed.copy().items():
             is_used = request.fixturename in getattr(item, "fixturenames", ())
-            if is_used and self._worker.living(name).token != token:
+            if is_used and self._worker.living(name).token_number != token:
                 tear_down(request)
 
     def value(

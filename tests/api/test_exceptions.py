@@ -52,7 +52,7 @@ def example(class_name: str) -> FencedLockError:
     cls: type[FencedLockError] = getattr(errors, class_name)
     if cls is errors.StaleTokenError:
         return errors.StaleTokenError("message", presented=1, stored=2, lock="x")
-    return cls("message", lock="x", token=FencingToken("x", 1), owner="owner")
+    return cls("message", lock="x", token=FencingToken("x", 1), acquisition_id="c/1/1")
 
 
 def fail(class_name: str) -> NoReturn:
@@ -95,7 +95,7 @@ def test_every_error_propagates_from_a_multiprocessing_pool() -> None:
     "error",
     [
         fencedlock.NotOwnedError("m", lock="l"),
-        fencedlock.LockLostError("m", lock="l", token=FencingToken("l", 1), owner="o"),
+        fencedlock.LockLostError("m", lock="l", token=FencingToken("l", 1), acquisition_id="o"),
         fencedlock.StaleTokenError("m", presented=1, stored=2, lock="l"),
         fencedlock.AcquireCancelledError("m"),
         fencedlock.ConfigurationError("m"),

@@ -42,6 +42,20 @@ def public_members(cls: type) -> list[str]:
     return sorted(name for name in names - theirs if not name.startswith("_"))
 
 
+def annotation_of(cls: type, name: str) -> str | None:
+    """Return the declared type of a property, a field or an attribute that ``__init__`` sets."""
+    for base in cls.__mro__:
+        member = vars(base).get(name)
+        if isinstance(member, property) and member.fget:
+            return inspect.get_annotations(member.fget).get("return")
+        if name in inspect.get_annotations(base):
+            declared = inspect.get_annotations(base)[name]
+            return str(getattr(declared, "__forward_arg__", declared))  # as in a named tuple
+        if name in attributes_of_instances(base):
+            return inspect.get_annotations(vars(base)["__init__"]).get(name)
+    return None
+
+
 def lines_of(module: ModuleType) -> list[str]:
     """Return a line for each public name. The line of a class also has its members."""
     lines = []
@@ -57,6 +71,18 @@ def test_a_module_has_the_pinned_names_and_members(name: str) -> None:
     module = pytest.importorskip(name, exc_type=ImportError)
     lines = PINNED.read_text("utf-8").splitlines()
     assert lines_of(module) == [line for line in lines if line.startswith(f"{name}:")]
+
+
+@pytest.mark.parametrize("name", LISTED)
+def test_an_attribute_called_token_is_a_fencing_token(name: str) -> None:
+    module = pytest.importorskip(name, exc_type=ImportError)
+    allowed = {
+        "token": {"FencingToken", "FencingToken | None"},
+        "tokens": {"tuple[FencingToken, ...]"},
+    }
+    for cls in filter(inspect.isclass, [getattr(module, each) for each in module.__all__]):
+        for member in allowed.keys() & public_members(cls):
+            assert annotation_of(cls, member) in allowed[member], f"{cls.__name__}.{member}"
 
 
 def test_every_pinned_module_exists() -> None:

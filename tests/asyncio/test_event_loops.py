@@ -78,7 +78,7 @@ def test_a_lock_stays_held_after_its_event_loop_ends(client: fencedlock.Client, 
 
     token = asyncio.run(take())
     assert lock.token == token
-    assert client.inspect(name).token == int(token)
+    assert client.inspect(name).token_number == int(token)
     asyncio.run(give_back())
     assert not client.inspect(name).locked
     asyncio.run(take())
@@ -98,7 +98,7 @@ def test_a_blocked_loop_keeps_its_locks(
                 await asyncio.to_thread(fencedlock.RLock(name, client=client).acquire, False)
                 is False
             )
-            assert client.inspect(name).token == int(token)
+            assert client.inspect(name).token_number == int(token)
 
     asyncio.run(main())
     assert not client.inspect(name).locked
@@ -374,7 +374,7 @@ async def main():
         _, status = os.waitpid(child, 0)
         assert status == 0, status
         lock.ensure_held()
-        assert (await lock.info()).token == int(token)
+        assert (await lock.info()).token_number == int(token)
     async with lock:
         pass
 

@@ -160,7 +160,7 @@ def test_a_crashed_server_is_restarted_with_its_data(folder: Path, connect: Conn
         server.kill()
         eventually(lambda: is_gone(server))
         lock.renew()
-        assert lock.info().token == int(token)
+        assert lock.info().token_number == int(token)
         assert len(servers(folder)) == 1
 
 
@@ -197,7 +197,7 @@ def test_locks_survive_a_restart_with_another_server_version(
             monkeypatch.setattr(embedded, "find_servers", lambda: [after, binary])
             later = fencedlock.RLock("x", client=connect(f"embedded://{folder}", **PATIENT))
         assert later.acquire(False) is False
-        assert later.info().token == int(token)
+        assert later.info().token_number == int(token)
 
 
 def test_killing_the_guardian_stops_the_server_but_keeps_the_locks(

@@ -67,7 +67,7 @@ def test_run_passes_token_and_stdin_and_returns_the_exit_status(
     script = "cat; echo $FENCEDLOCK_TOKEN $FENCEDLOCK_TOKEN_NUMBER; exit 3"
     run = shell(f"echo in | {RUN} x --at-least 600 -- sh -c '{script}'")
     words = run.stdout.read().split()
-    number = client.inspect("x").token
+    number = client.inspect("x").token_number
     assert words == ["in", f"{number}@x", str(number)]
     assert (run.wait(), shell(f"{RUN} -n x -- true").wait()) == (3, 75)
 

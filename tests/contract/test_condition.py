@@ -48,7 +48,7 @@ def test_wait_restores_the_rlock_depth_with_a_greater_token(
         thread.start()
         assert condition.wait_for(lambda: ready, timeout=10)
         assert lock._recursion_count() == 2
-        assert lock.info().count == 2
+        assert lock.info().depth == 2
         assert lock.token > before
     thread.join()
     assert not lock.locked()

@@ -44,7 +44,7 @@ def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
         for crowd in crowds:
             crowd.tell("crowd", name, 10)
         queue = [
-            waiter.owner
+            waiter.acquisition_id
             for waiter in eventually(
                 lambda: len(client.inspect(name).waiters) == 50 and client.inspect(name).waiters
             )
@@ -138,17 +138,20 @@ def test_an_expired_waiter_does_not_affect_waiters_with_a_longer_ttl(
     )
     with fencedlock.FairLock(name, client=client):
         queue_up(client, name, patient, ttl=30)
-        place = client.inspect(name).waiters[0].owner
+        place = client.inspect(name).waiters[0].acquisition_id
         queue_up(client, name, brief, ttl=0.3)
-        brief_place = client.inspect(name).waiters[1].owner
+        brief_place = client.inspect(name).waiters[1].acquisition_id
         brief.kill()
         eventually(
-            lambda: brief_place not in {waiter.owner for waiter in client.inspect(name).waiters}
+            lambda: (
+                brief_place
+                not in {waiter.acquisition_id for waiter in client.inspect(name).waiters}
+            )
         )
         last.ask("make", name, "FairLock", ttl=30)
         last.tell("acquire", name)
         eventually(lambda: len(client.inspect(name).waiters) == 2)
-        assert client.inspect(name).waiters[0].owner == place
+        assert client.inspect(name).waiters[0].acquisition_id == place
         released = time.monotonic()
     assert patient.answer() is True
     assert time.monotonic() - released < PROMPT_SECONDS

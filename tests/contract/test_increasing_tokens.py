@@ -27,7 +27,7 @@ def test_nested_acquire_and_renew_do_not_change_the_token(
         lock.renew()
         lock.renew(ttl=5)
         assert lock.token == token
-        assert lock.info().token == int(token)
+        assert lock.info().token_number == int(token)
     with pytest.raises(fencedlock.NotOwnedError):
         _ = lock.token
 
@@ -104,7 +104,7 @@ def test_tokens_increase_after_the_server_loses_its_data(
 def test_large_tokens_are_written_as_whole_numbers(client: fencedlock.Client, name: str) -> None:
     with fencedlock.RLock(name, client=client) as token:
         info = client.inspect(name)
-    assert int(token) == info.token == info.issued
+    assert int(token) == info.token_number == info.issued
     assert 0 < int(token) < 2**53
     assert fencedlock.FencingToken.parse(str(token)) == token
 

@@ -42,16 +42,16 @@ def life_of_a_hold(remote: fencedlock.Client, client: fencedlock.Client, name: s
     assert lock.acquire()
     token = lock.token
     assert lock.acquire()
-    eventually(lambda: client.inspect(name).count == 2)
+    eventually(lambda: client.inspect(name).depth == 2)
     lock.renew()
     assert lock.acquire()
-    eventually(lambda: client.inspect(name).count == 3)
+    eventually(lambda: client.inspect(name).depth == 3)
     lock.release()
-    eventually(lambda: client.inspect(name).count == 2)
+    eventually(lambda: client.inspect(name).depth == 2)
     lock.release()
-    eventually(lambda: client.inspect(name).count == 1)
+    eventually(lambda: client.inspect(name).depth == 1)
     assert lock.token == token
-    assert client.inspect(name).token == int(token)
+    assert client.inspect(name).token_number == int(token)
     lock.release()
     eventually(lambda: not client.inspect(name).locked)
 
@@ -60,7 +60,7 @@ def life_of_a_waiter(remote: fencedlock.Client, client: fencedlock.Client, name:
     with fencedlock.RLock(name, client=client) as token:
         assert fencedlock.FairLock(name, client=remote).acquire(timeout=0.2) is False
         eventually(lambda: not client.inspect(name).waiters)
-        assert client.inspect(name).token == int(token)
+        assert client.inspect(name).token_number == int(token)
 
 
 def life_of_a_kept_lock(remote: fencedlock.Client, client: fencedlock.Client, name: str) -> None:
@@ -107,7 +107,7 @@ def test_losing_any_request_or_response_leaves_the_lock_consistent(
         wire.rule = lambda request: None
         successor = fencedlock.FairLock(each, client=client)
         assert successor.acquire(timeout=TTL_SECONDS / 2), f"position {position}: held by nobody"
-        assert client.inspect(each).count == 1
+        assert client.inspect(each).depth == 1
         successor.release()
         eventually(partial(is_tidy, backend, each))
 
@@ -137,7 +137,11 @@ class TestLatePackets:
             wire.held = held
             wire.deliver()
             after = client.inspect(name)
-            assert (after.owner, after.token, after.count) == (before.owner, int(token), 2)
+            assert (after.acquisition_id, after.token_number, after.depth) == (
+                before.acquisition_id,
+                int(token),
+                2,
+            )
             assert after.remaining <= before.remaining
             assert not after.waiters
         assert backend.leftovers(name) <= {":withdrawn"}
@@ -275,11 +279,11 @@ class TestLatePackets:
                 fate if not wire.held and wire.is_call(request, "renew") else None
             )
             with fencedlock.FairLock(name, client=remote):
-                eventually(lambda: client.inspect(name).count == 2)
-            eventually(lambda: client.inspect(name).count == 1)
+                eventually(lambda: client.inspect(name).depth == 2)
+            eventually(lambda: client.inspect(name).depth == 1)
             held = list(wire.held)
             wire.deliver()  # within the same hold, it must not set the count back
-            assert client.inspect(name).count == 1
+            assert client.inspect(name).depth == 1
         wire.held = held
         self.next_hold_is_untouched(backend, client, wire, name)
 
@@ -337,7 +341,9 @@ class TestLatePackets:
             waiter.tell("acquire", name)
             (place,) = eventually(lambda: client.inspect(name).waiters)
             wire.deliver()
-            assert [each.owner for each in client.inspect(name).waiters] == [place.owner]
+            assert [each.acquisition_id for each in client.inspect(name).waiters] == [
+                place.acquisition_id
+            ]
         assert waiter.answer() is True
         waiter.ask("release", name)
 
@@ -388,7 +394,7 @@ def test_a_late_force_release_does_not_affect_the_next_hold(
         pass
     with lock as token:
         assert client._state.entry(name).bound.force_release(int(before), REQUEST_SECONDS) is False
-        assert client.inspect(name).token == int(token)
+        assert client.inspect(name).token_number == int(token)
         lock.renew()
 
 

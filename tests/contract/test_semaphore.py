@@ -223,7 +223,7 @@ def test_a_with_block_releases_its_own_permit(client: Client, name: str) -> None
     with semaphore:  # the body may release the permit temporarily
         semaphore.release()
         semaphore.acquire()
-    assert [each.token for each in client.inspect(name).holders] == [token]
+    assert [each.token_number for each in client.inspect(name).holders] == [token]
     second.close()
 
 
@@ -321,7 +321,7 @@ def test_an_inner_async_with_does_not_release_the_outer_permit(client: Client, n
                 await semaphore.acquire()
                 await asyncio.gather(semaphore.release(2))
                 await semaphore.acquire()
-            assert [each.token for each in client.inspect(name).holders] == [int(token)]
+            assert [each.token_number for each in client.inspect(name).holders] == [int(token)]
 
     asyncio.run(main())
 
@@ -340,6 +340,6 @@ def test_a_generator_that_another_task_closes_releases_its_own_permit(
             generator = hold()
             await anext(generator)
             await asyncio.ensure_future(generator.aclose())
-            assert [each.token for each in client.inspect(name).holders] == [int(token)]
+            assert [each.token_number for each in client.inspect(name).holders] == [int(token)]
 
     asyncio.run(main())

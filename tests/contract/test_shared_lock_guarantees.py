@@ -193,7 +193,7 @@ def test_a_lost_packet_leaves_nothing_held(
     pending = lose_next()
     held = remote.take(role, name)
     assert not pending
-    assert [each.token for each in other.client.inspect(name).holders] == [
+    assert [each.token_number for each in other.client.inspect(name).holders] == [
         int(remote.get(held, "token"))
     ]
     pending = lose_next()

@@ -295,10 +295,10 @@ class LockMachine(RuleBasedStateMachine):
         if model.holder is not None:
             depth = 1 if model.detached else model.holds[model.holder].depth
             owner = "detached:" if model.detached else self.clients[model.holder].id
-            assert (info.owner or "").startswith(owner)
-            assert info.token == self.last_token
-            eventually(lambda: self.operator.inspect(self.name).count == depth)
-        assert [waiter.owner.partition("/")[0] for waiter in info.waiters] == [
+            assert (info.acquisition_id or "").startswith(owner)
+            assert info.token_number == self.last_token
+            eventually(lambda: self.operator.inspect(self.name).depth == depth)
+        assert [waiter.acquisition_id.partition("/")[0] for waiter in info.waiters] == [
             self.clients[owner].id for owner in model.queue
         ]
 

@@ -35,7 +35,7 @@ def main(url: str, name: str, configuration: str) -> None:
     with lock as token:
         run_there("assert not lock.acquire(False)\nassert not lock.acquire(timeout=0.1)")
         lock.ensure_held()
-        assert client.inspect(name).token == int(token)
+        assert client.inspect(name).token_number == int(token)
     run_there("lock.acquire()\nlock.ensure_held()")  # it does not release the lock
     assert not lock.acquire(False)
     interpreters.destroy(second)

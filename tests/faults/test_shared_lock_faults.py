@@ -103,8 +103,8 @@ def compare_with_model(client: fencedlock.Client, name: str, kind: str, steps: i
                 assert {token.value for token in new.fencing_tokens} == {shared}
                 holds.append(new)
         info = bound.inspect(60)
-        assert [each.owner for each in info.holders] == [each.claim_id for each in holds]
-        assert [each.owner for each in info.waiters] == [each.id for each in queue]
+        assert [each.acquisition_id for each in info.holders] == [each.claim_id for each in holds]
+        assert [each.acquisition_id for each in info.waiters] == [each.id for each in queue]
 
 
 @pytest.mark.parametrize("kind", PERMITS)

@@ -41,7 +41,7 @@ def test_the_migration_matches_the_fence_model(alias: str) -> None:
     with transaction.atomic(using=alias):
         DjangoFence().check(alias, NEW)
     row = Fence.objects.using(alias).get(resource="accounts/a")
-    assert (row.token, row.lock_name, str(row)) == (6, "accounts/a", "accounts/a: 6")
+    assert (row.token_number, row.lock_name, str(row)) == (6, "accounts/a", "accounts/a: 6")
     assert not Fence.objects.using(alias).filter(resource="ACCOUNTS/A").exists()
     call_command("migrate", "fencedlock", "zero", database=alias, verbosity=0)
 

@@ -568,7 +568,9 @@ def test_break_and_force_release_terminate_only_the_tokens_transactions(
     pids = [db.info.backend_pid for db in (first, second, third)]
     tokens = [int(each) for each in (shop.token, second_token, third_token)]
     info = shop.other.inspect(shop.name)
-    assert {each.pid: each.token for each in info.blockers} == dict(zip(pids, tokens, strict=True))
+    assert {each.pid: each.token_number for each in info.blockers} == dict(
+        zip(pids, tokens, strict=True)
+    )
     assert (info.kind, len(info.holders)) == ("semaphore", 1)
 
     assert main(["break", shop.name, "--token", str(tokens[1]), "--yes", "--url", shop.url]) == 0

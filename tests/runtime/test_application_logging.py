@@ -121,7 +121,7 @@ class Holder:
 
 def break_lock(operator: fencedlock.Client, name: str) -> None:
     """Like ``force_release()``, but without the log message."""
-    token = operator.inspect(name).token
+    token = operator.inspect(name).token_number
     assert token is not None
     assert operator._state.backend.bind_lock(name).force_release(token, 60)
 

@@ -14,4 +14,4 @@ def test_force_release_with_a_stale_token_keeps_the_holder(
     with fencedlock.RLock(name, client=client) as token:
         bound = client._state.backend.bind_lock(name)
         assert bound.force_release(int(token) - 1, 5) is False
-        assert client.inspect(name).token == int(token)
+        assert client.inspect(name).token_number == int(token)

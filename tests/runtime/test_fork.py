@@ -158,7 +158,7 @@ class TestForkWhileHolding:
             assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
             assert held.token == token
             held.ensure_held()
-            assert client.inspect(name).token == int(token)
+            assert client.inspect(name).token_number == int(token)
             free.acquire()
         assert server.leftovers(name) == set()
 

@@ -272,7 +272,7 @@ def test_a_lock_that_the_handler_keeps_is_not_granted_again(stage: Stage) -> Non
         handler = Handler(number, lambda: handlers.acquire(blocking=False))
         handler.run(lambda: ours.acquire(blocking=False))
         (holder,) = [lock for lock in (ours, handlers) if lock.owned()]
-        assert stage.other.inspect(stage.name).token == int(holder.token), handler.where
+        assert stage.other.inspect(stage.name).token_number == int(holder.token), handler.where
         holder.release()
         assert is_free(stage.other, stage.name), handler.where
         if not handler.came:

@@ -149,8 +149,10 @@ class Detach(Way):
 
     def finish(self) -> None:
         info = self.other.inspect(self.name)
-        if str(info.owner).startswith("detached") and info.token:  # it would end in 0.1 s
-            self.other._state.entry(self.name).bound.force_release(info.token, PATIENCE_SECONDS)
+        if info.detached and info.token_number:  # it would end in 0.1 s
+            self.other._state.entry(self.name).bound.force_release(
+                info.token_number, PATIENCE_SECONDS
+            )
 
 
 class Attaching(Way):

@@ -265,7 +265,7 @@ class _Server(ServerProcess):
             " WHERE claim = %s AND locktype = 'advisory' AND objsubid = 1"
         )
         wait_for(
-            lambda: not self._sql_if_installed(query, waiter.owner),
+            lambda: not self._sql_if_installed(query, waiter.acquisition_id),
             "the waiter's session does not end",
         )
 

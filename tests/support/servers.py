@@ -418,7 +418,7 @@ class RedisServer(ServerProcess):
         """Wait until the server has noticed that the waiter's process is dead. Before that, the
         server may still grant the lock to it.
         """
-        channel = f"fencedlock:inbox:{waiter.owner.partition('/')[0]}"
+        channel = f"fencedlock:inbox:{waiter.acquisition_id.partition('/')[0]}"
         with self.client() as raw:
             give_up_at = time.monotonic() + 60
             while raw.pubsub_numsub(channel)[0][1]:

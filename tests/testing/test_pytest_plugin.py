@@ -408,7 +408,7 @@ def test_a_module_mark_locks_across_tests_only_with_a_module_fixture(
         @many
         def test_it({fixture}, fencedlock_url, n):
             with fencedlock.connect(fencedlock_url, namespace="fencedlock-pytest") as client:
-                note(client.inspect("db").token)
+                note(client.inspect("db").token_number)
         """,
     )
     assert " 8 passed in" in said

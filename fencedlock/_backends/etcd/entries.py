@@ -285,12 +285,12 @@ class Queue:
         return LockInfo(
             name=name,
             locked=holder is not None,
-            owner=None if holder is None else holder.owner,
+            acquisition_id=None if holder is None else holder.acquisition_id,
             holder=None if holder is None else holder.holder,
-            token=None if holder is None else holder.token,
-            count=self.holders[0].value.depth if holders else 0,
+            token_number=None if holder is None else holder.token_number,
+            depth=self.holders[0].value.depth if holders else 0,
             remaining=0.0 if holder is None else holder.remaining,
-            issued=marked if holder is None else holder.token,
+            issued=marked if holder is None else holder.token_number,
             waiters=tuple(waiters),
             held_since=None if holder is None else holder.held_since or None,
         )

@@ -55,7 +55,7 @@ def _plan_for_reader(sponsor_id: str, queue: Queue) -> Plan:
     readers = [
         each
         for each in (*queue.holders, *sponsors)
-        if each.value.permits == READ and queue.describe(each).token > floor
+        if each.value.permits == READ and queue.describe(each).token_number > floor
     ]
     if not readers:
         conditions.append(unmodified_since(queue.revision, keys.queue, keys.queue_end))
@@ -63,7 +63,7 @@ def _plan_for_reader(sponsor_id: str, queue: Queue) -> Plan:
     reader = readers[-1]  # the sponsor or else the latest reader, which will probably stay longest
     conditions.append(created_at(reader.created_at, reader.key))
     conditions.append(unmodified_since(queue.revision, keys.floor))
-    return Plan(Allocation(queue.describe(reader).token, 0, ()), conditions)
+    return Plan(Allocation(queue.describe(reader).token_number, 0, ()), conditions)
 
 
 def marks_of(keys: LockKeys, value: EntryValue) -> list[bytes]:

@@ -242,7 +242,7 @@ class StoredLock:
             if self._kind != "lock":
                 return info
             depth = sum([grant.depth for grant in self.grants.values()])
-        return replace(info, kind="lock", count=depth, _holders=())
+        return replace(info, kind="lock", depth=depth, _holders=())
 
     def is_held_with(self, token: int, slot: int | None) -> bool:
         """Return True if a holder or a detached hold has this token, and this slot if any."""
@@ -253,7 +253,9 @@ class StoredLock:
                 for owner, grant in self.grants.items()
                 if grant.until == math.inf or (owner.startswith(DETACHED) and grant.until > now)
             ]
-        return any(each.token == token and slot in (each.slots or [None]) for each in holders)
+        return any(
+            each.token_number == token and slot in (each.slots or [None]) for each in holders
+        )
 
     def force_release(self, token: int) -> list[Claim]:
         """End the grant with this token. Return the claims whose grants have ended."""
@@ -352,7 +354,9 @@ class StoredLock:
 
     def _allocate(self, request: PermitRequest) -> Allocation:
         holders = self._holders()
-        readers_token = max([each.token for each in holders if each.permits == READ], default=0)
+        readers_token = max(
+            [each.token_number for each in holders if each.permits == READ], default=0
+        )
         return Allocation(
             joined=readers_token if readers_token > self._floor else 0,
             limit=request.limit.value,

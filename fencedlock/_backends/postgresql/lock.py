@@ -406,10 +406,10 @@ class PostgreSQLLock:
         return LockInfo(
             name=self.name,
             locked=is_held,
-            owner=row["claim"] if is_held else None,
+            acquisition_id=row["claim"] if is_held else None,
             holder=unquote(row["holder"] or "") if is_held else None,
-            token=row["token"] if is_held else None,
-            count=row["depth"] if is_held else 0,
+            token_number=row["token"] if is_held else None,
+            depth=row["depth"] if is_held else 0,
             remaining=(row["until_us"] - now_us) / 1e6 if is_held else 0.0,
             issued=issued,
             waiters=tuple(waiters),

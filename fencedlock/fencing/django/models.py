@@ -52,7 +52,7 @@ class FenceRow(models.Model):
     """The columns of every fence table."""
 
     resource: ExactTextField = ExactTextField(max_length=MAX_RESOURCE_BYTES, primary_key=True)
-    token: models.BigIntegerField[int, int] = models.BigIntegerField()
+    token_number: models.BigIntegerField[int, int] = models.BigIntegerField(db_column="token")
     lock_name: ExactTextField = ExactTextField(max_length=MAX_RESOURCE_BYTES, null=True)
 
     class Meta:
@@ -61,7 +61,7 @@ class FenceRow(models.Model):
         abstract = True
 
     def __str__(self) -> str:
-        return f"{self.resource}: {self.token}"
+        return f"{self.resource}: {self.token_number}"
 
 
 class Fence(FenceRow):

@@ -57,11 +57,11 @@ def test_etcdctl_excludes_our_lock(
         )  # long enough for a poll
         assert not waiter.answered()
         info = client.inspect(name)
-        assert (info.locked, info.owner) == (True, "foreign")
+        assert (info.locked, info.acquisition_id) == (True, "foreign")
     assert waiter.answer() is True
     assert not waiter.ask("abandoned", name)
-    assert info.token is not None
-    assert int(waiter.ask("token", name)) > info.token
+    assert info.token_number is not None
+    assert int(waiter.ask("token", name)) > info.token_number
     waiter.ask("release", name)
 
 
@@ -76,14 +76,14 @@ def test_our_lock_excludes_etcdctl(
     lock.acquire()
     with etcdctl_lock(backend, name, tmp_path) as has_lock:
         (waiter,) = eventually(lambda: client.inspect(name).waiters)
-        assert waiter.owner == "foreign"
+        assert waiter.acquisition_id == "foreign"
         queue_up(client, name, later)
         lock.renew(ttl=90)  # this writes the key that etcdctl watches
         assert later.answered(0.5) is False
         assert not has_lock()
         lock.release()
         eventually(has_lock)
-        assert client.inspect(name).owner == "foreign"
+        assert client.inspect(name).acquisition_id == "foreign"
         assert not later.answered()
     assert later.answer() is True
     later.ask("release", name)

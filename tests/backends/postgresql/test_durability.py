@@ -34,7 +34,7 @@ def test_a_crash_loses_no_grant_renewal_or_release(
     server.stop_background_writes()
     lock.acquire()
     crash(server)
-    assert client.inspect("x").token == int(lock.token)
+    assert client.inspect("x").token_number == int(lock.token)
     server.stop_background_writes()
     lock.renew(7200)
     crash(server)
@@ -163,7 +163,7 @@ def test_a_synchronous_standby_takes_over_with_the_holder_and_its_waiter(
         primary.kill()
         standby.promote()
         lock.renew()
-        assert client.inspect("x").token == int(token)
+        assert client.inspect("x").token_number == int(token)
     assert waiter.answer()
     assert waiter.ask("token", "x") > token
 

@@ -114,9 +114,9 @@ def test_holders_and_waiters_survive_a_pgbouncer_restart(
     lock = fencedlock.FairLock("x", client=client)
     with lock:
         queue_up(client, "x", waiter)
-        before = client.inspect("x").waiters[0].owner
+        before = client.inspect("x").waiters[0].acquisition_id
         server.kill_pooler()
         server.start()
         lock.renew()
     assert waiter.answer()
-    assert client.inspect("x").owner == before
+    assert client.inspect("x").acquisition_id == before

@@ -99,7 +99,7 @@ def test_only_the_first_waiter_of_a_client_polls_and_it_wakes_the_next(
             for cancellation in cancellations:
                 waits.append(pool.submit(semaphore.acquire, timeout=600, cancel=cancellation))
                 eventually(lambda: len(other.inspect(name).waiters) == len(waits))
-            first = other.inspect(name).waiters[0].owner.encode()
+            first = other.inspect(name).waiters[0].acquisition_id.encode()
             link.requests.clear()
             eventually(lambda: len(polls()) >= 10)
             latest_polls = polls()[-8:]

@@ -27,7 +27,7 @@ def test_a_notification_never_grants_a_lock(
         with fencedlock.FairLock("x", client=holder) as token:
             queue_up(holder, "x", waiter)
             (bell,) = eventually(lambda: database.sql(BELLS))
-            claim = holder.inspect("x").waiters[0].owner
+            claim = holder.inspect("x").waiters[0].acquisition_id
             with database.connect(user=database.new_role()) as guest:
                 for payload in (f"{claim} {2**62} 0", "", claim):
                     link.requests.clear()

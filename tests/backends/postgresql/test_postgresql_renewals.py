@@ -29,4 +29,4 @@ def test_renewing_many_long_leases_does_not_starve_a_short_lease(
             link.cut()  # The client verifies all its holds after a broken connection.
             link.wait_for(lambda: b"".join(link.requests).count(b"'fencedlock/long/") >= 1500)
             link.reply_rule = lambda _reply: None
-            assert client.inspect("short").token == int(token)
+            assert client.inspect("short").token_number == int(token)

@@ -120,7 +120,7 @@ def test_the_migration_can_run_again_while_a_lock_is_held(
     client = connect(database.url())
     with fencedlock.RLock("x", client=client) as token:
         database.sql(DDL)
-        assert client.inspect("x").token == int(token)
+        assert client.inspect("x").token_number == int(token)
 
 
 @pytest.mark.slow

@@ -277,7 +277,7 @@ def test_a_crash_loses_no_grant_renewal_or_release(
     server.stop_background_writes()
     lock.acquire()
     crash(server)
-    assert [each.token for each in client.inspect("x").holders] == [
+    assert [each.token_number for each in client.inspect("x").holders] == [
         int(first.token),
         int(lock.token),
     ]

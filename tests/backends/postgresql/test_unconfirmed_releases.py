@@ -176,7 +176,7 @@ def test_a_confirmation_that_hangs_does_not_delay_renewals(
             link.wait_for(lambda: bool(link.held))
             link.requests.clear()
             link.wait_for(lambda: any(link.is_call(each, "renew") for each in link.requests), 20)
-            assert connect(postgresql.url).inspect(name).token == int(token)
+            assert connect(postgresql.url).inspect(name).token_number == int(token)
             assert len(link.held) == 1
             link.rule = lambda _request: None
             link.cut()

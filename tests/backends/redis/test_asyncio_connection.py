@@ -65,7 +65,7 @@ def test_a_broken_connection_is_reopened(
         for _ in range(3):
             async with lock as token:
                 wire.cut()
-                assert (await asyncio.to_thread(client.inspect, name)).token == int(token)
+                assert (await asyncio.to_thread(client.inspect, name)).token_number == int(token)
             wire.cut()
         assert not (await asyncio.to_thread(client.inspect, name)).locked
 

@@ -57,7 +57,7 @@ def test_locks_work_with_each_client_configuration(
     lock = fencedlock.FairLock(f"{name}/ü", client=client)
     tokens = []
     with lock as token, lock:
-        assert lock.info().count == 2
+        assert lock.info().depth == 2
         waiter = threading.Thread(
             target=lambda: tokens.append(visit(fencedlock.FairLock(lock.name, client=client)))
         )

@@ -219,7 +219,7 @@ def test_a_quorum_lock_stays_exclusive_when_one_clock_jumps_forward(
     assert not competitor.acquire(False)
     waiter.ask("make", "x", "FairLock")
     waiter.tell("acquire", "x")
-    eventually(lambda: alone.inspect("x").owner)  # the waiter has two servers
+    eventually(lambda: alone.inspect("x").acquisition_id)  # the waiter has two servers
     assert not competitor.acquire(timeout=0.2)
     assert not waiter.answered(), "two hold the lock"
     token = lock.token

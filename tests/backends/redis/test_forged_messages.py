@@ -99,7 +99,7 @@ def test_guessed_notifications_do_not_grant_the_lock_or_raise_tokens(
     eventually(lambda: lock.info().waiters and server.hears(waiting.id))
     now = int(lock.token) + 10**6
     (place,) = lock.info().waiters
-    owner = place.owner.rpartition("/")[0]
+    owner = place.acquisition_id.rpartition("/")[0]
     for token in (str(now), *TOKENS):
         for number in range(1, 20):
             evil.say(
@@ -133,7 +133,7 @@ def test_guessed_notifications_do_not_grant_the_lock_or_raise_tokens(
     for _ in range(20):
         assert not waiter.answered(0.02), "a forged notification let somebody in"
         lock.ensure_held()
-    assert lock.info().token == int(lock.token)
+    assert lock.info().token_number == int(lock.token)
     before = lock.token
     begun = time.monotonic()
     lock.release()
@@ -168,8 +168,8 @@ def test_notifications_do_not_reveal_the_id_of_a_waiting_claim(
     lock.release()
     assert hasty.answer() is True
     eventually(lambda: len(evil.listen()) == 2)
-    assert not any(place.owner in message for message in evil.listen())
-    assert f"{place.owner.rpartition('/')[0]} look" in evil.listen()
+    assert not any(place.acquisition_id in message for message in evil.listen())
+    assert f"{place.acquisition_id.rpartition('/')[0]} look" in evil.listen()
     hasty.ask("release", "job")
     assert patient.answer() is True
     patient.ask("release", "job")

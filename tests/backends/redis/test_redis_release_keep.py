@@ -36,7 +36,7 @@ def test_release_with_keep_works_at_maxmemory(
     assert fencedlock.RLock(name, client=other).acquire(timeout=0) is False
     assert other.force_release(name) is not None
     with fencedlock.RLock(name, client=other):
-        assert other.inspect(name).owner != "kept"
+        assert other.inspect(name).acquisition_id != "kept"
 
 
 def test_release_with_keep_notifies_the_first_reachable_waiter(

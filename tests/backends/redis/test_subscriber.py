@@ -118,7 +118,7 @@ def test_a_forked_child_does_not_keep_its_dead_parents_subscriber(
             child = int(parent.stdout.readline())
             parent.kill()
         try:
-            channel = f"fencedlock:inbox:{waiter.owner.partition('/')[0]}"
+            channel = f"fencedlock:inbox:{waiter.acquisition_id.partition('/')[0]}"
             with server.client() as raw:
                 eventually(lambda: raw.pubsub_numsub(channel)[0][1] == 0)
         finally:
@@ -151,7 +151,7 @@ def test_a_grant_that_races_with_a_timeout_goes_to_the_next_waiter(
     assert time.monotonic() - begun < 3
     wire.deliver_replies()
     token = next_one.ask("token", name)
-    assert client.inspect(name).token == int(token)
+    assert client.inspect(name).token_number == int(token)
     assert next_one.ask("abandoned", name) is False
     next_one.ask("release", name)
     assert server.leftovers(name) == set()

@@ -167,11 +167,11 @@ class Column:
         info = self._operator.inspect(name)
         if not info.locked:
             return "free"
-        if name in self._rivals and info.token == int(self._rivals[name].token):
+        if name in self._rivals and info.token_number == int(self._rivals[name].token):
             return "taken"
         if info.detached:
             return "detached"
-        return "kept" if info.owner == KEPT else "held"
+        return "kept" if info.acquisition_id == KEPT else "held"
 
     # --- the holders
 

@@ -59,10 +59,14 @@ def take_from(
     holder: fencedlock.Holder, name: str, client: fencedlock.Client, record: Callable[..., None]
 ) -> None:
     """Force the release of this holder's lock, and record the result."""
-    about = {"token": holder.token, "grant": grant_of(holder), "claim": holder.owner}
+    about = {
+        "token": holder.token_number,
+        "grant": grant_of(holder),
+        "claim": holder.acquisition_id,
+    }
     record(INVOKE, "force", name, **about)
     try:
-        outcome = FAIL if client.force_release(name, holder.token) is None else OK
+        outcome = FAIL if client.force_release(name, holder.token_number) is None else OK
     except fencedlock.BackendError:
         outcome = UNKNOWN
     record(outcome, "force", name)

@@ -544,7 +544,11 @@ class QuorumLock:
         issued = max((info.issued for info in found if info.issued), default=None)
         if votes < majority:
             return LockInfo(self.name, False, None, None, None, 0, 0.0, issued, waiters)
-        same = [info for info in found if info.owner and id_of_whole(info.owner) == owner]
+        same = [
+            info
+            for info in found
+            if info.acquisition_id and id_of_whole(info.acquisition_id) == owner
+        ]
         # The lease remains for as long as no other claim can win a majority. A server in quarantine
         # grants nothing yet, and one that has not responded is assumed to know the longest lease.
         remaining = [
@@ -555,12 +559,12 @@ class QuorumLock:
         remaining += [max(remaining)] * unresponsive
         remaining.sort(reverse=True)
         # A renewal returns once a majority has the new depth, so another server may lag behind.
-        counts = Counter(sorted([info.count for info in same], reverse=True))
+        counts = Counter(sorted([info.depth for info in same], reverse=True))
         return replace(
             same[0],
-            owner=owner,
-            token=Counter(info.token for info in same).most_common(1)[0][0],
-            count=counts.most_common(1)[0][0],
+            acquisition_id=owner,
+            token_number=Counter(info.token_number for info in same).most_common(1)[0][0],
+            depth=counts.most_common(1)[0][0],
             remaining=remaining[majority - 1],
             issued=issued,
             waiters=waiters,
@@ -573,9 +577,15 @@ class QuorumLock:
             timeout_seconds,
             grace_seconds=STRAGGLER_SECONDS,
         )
-        owners = {id_of_whole(info.owner or "") for _, info in found if info.token == token}
+        owners = {
+            id_of_whole(info.acquisition_id or "")
+            for _, info in found
+            if info.token_number == token
+        }
         tokens = {
-            lock: info.token for lock, info in found if id_of_whole(info.owner or "") in owners
+            lock: info.token_number
+            for lock, info in found
+            if id_of_whole(info.acquisition_id or "") in owners
         }
 
         def force_release(lock: LockAtServer) -> bool:
@@ -592,7 +602,7 @@ class QuorumLock:
 
 def _tally(found: Sequence[LockInfo]) -> _Tally:
     """Count which claim the most servers name as the holder."""
-    owners = Counter(id_of_whole(info.owner) for info in found if info.owner)
+    owners = Counter(id_of_whole(info.acquisition_id) for info in found if info.acquisition_id)
     return _Tally(*owners.most_common(1)[0]) if owners else _Tally("", 0)
 
 
@@ -606,13 +616,13 @@ def _waiters_of(found: Sequence[LockInfo], owner: str) -> tuple[Waiter, ...]:
         for info in found
         for whole in {
             id_of_whole(owner or "")
-            for owner in (info.owner, *(waiter.owner for waiter in info.waiters))
+            for owner in (info.acquisition_id, *(waiter.acquisition_id for waiter in info.waiters))
         }
     )
     waiters: dict[str, Waiter] = {}
     entries = [waiter for info in found for waiter in info.waiters]
-    for waiter in sorted(entries, key=lambda waiter: key_of(waiter.owner)):
-        whole = id_of_whole(waiter.owner)
+    for waiter in sorted(entries, key=lambda waiter: key_of(waiter.acquisition_id)):
+        whole = id_of_whole(waiter.acquisition_id)
         if whole != owner and known[whole] > len(found) // 2:
-            waiters.setdefault(whole, replace(waiter, owner=whole))
+            waiters.setdefault(whole, replace(waiter, acquisition_id=whole))
     return tuple(waiters.values())

@@ -19,7 +19,7 @@ class Migration(migrations.Migration):
             name="Fence",
             fields=[
                 ("resource", ExactTextField(max_length=2600, primary_key=True, serialize=False)),
-                ("token", models.BigIntegerField()),
+                ("token_number", models.BigIntegerField(db_column="token")),
                 ("lock_name", ExactTextField(max_length=2600, null=True)),
             ],
             options={"db_table": "fences", "verbose_name": "fence"},
