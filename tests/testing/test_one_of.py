@@ -60,7 +60,7 @@ def tokens(
         for name in SCOPES:
             (lock,) = client.locks(f"{name} (value")
             with open("notes", "a") as file:
-                print(f"{name}:{lock.token} 0", file=file)
+                print(f"{name}:{lock.token_number} 0", file=file)
 """
     tests = "class TestA:\n def test_1(self): pass\n def test_2(self): pass\nclass TestB(TestA): 0"
     for package in (suite.folder / "one", suite.folder / "two"):
