@@ -131,7 +131,9 @@ def copied(url: str, name: str) -> None:
 
 
 def _hold(client: fencedlock.Client, name: str) -> None:
-    with fencedlock.RLock(f"{name}/{client.id}", client=client):
+    from fencedlock import RLock
+
+    with RLock(f"{name}/{client.id}", client=client):
         pass
 
 
@@ -142,14 +144,16 @@ def _look(client: fencedlock.Client, name: str) -> None:
 
 
 def _try(client: fencedlock.Client, name: str) -> None:
-    assert not fencedlock.RLock(name, client=client).acquire(False)
+    from fencedlock import RLock
+
+    assert not RLock(name, client=client).acquire(False)
 
 
 def _wait(client: fencedlock.Client, name: str) -> None:
-    from fencedlock import BackendUnavailableError
+    from fencedlock import BackendUnavailableError, FairLock
 
     try:
-        assert not fencedlock.FairLock(name, client=client).acquire(timeout=0.02)
+        assert not FairLock(name, client=client).acquire(timeout=0.02)
     except BackendUnavailableError:
         pass  # a busy machine takes longer to connect
 
