@@ -15,7 +15,7 @@ import os
 import pickle
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -221,14 +221,15 @@ def _in_own_loop(function: Callable[..., Any], arguments: dict[str, Any]) -> Gen
     """Run an async fixture in another thread, whose event loop keeps running until the teardown."""
     import asyncio
 
-    cancel: Future[Callable[[], object]] = Future()
     value: Future[Any] = Future()
     done: Future[None] = Future()
 
     async def serve() -> None:
         task = asyncio.current_task()
         assert task is not None
-        cancel.set_result(partial(task.get_loop().call_soon_threadsafe, task.cancel))
+        ended = asyncio.wrap_future(done)
+        # If there is no value yet, a timeout or Ctrl-C has ended the wait for the setup.
+        ended.add_done_callback(lambda _: value.done() or task.cancel())
         async with AsyncExitStack() as stack:
             value.set_result(
                 await (
@@ -237,16 +238,13 @@ def _in_own_loop(function: Callable[..., Any], arguments: dict[str, Any]) -> Gen
                     else function(**arguments)
                 )
             )
-            await asyncio.wrap_future(done)
+            await ended
 
     with ThreadPoolExecutor(1) as thread:
-        served = thread.submit(asyncio.run, serve())
         try:
+            served = thread.submit(asyncio.run, serve())
             yield call_interruptibly(lambda: next(as_completed((value, served)))).result()
         finally:
             done.set_result(None)
-            if not (value.done() or served.done()):  # a timeout or Ctrl-C has ended the wait
-                with suppress(RuntimeError):  # the loop has just been closed
-                    cancel.result()()
-            call_interruptibly(served.exception)  # waits for the teardown
+            call_interruptibly(thread.shutdown)  # waits for the teardown
         served.result()

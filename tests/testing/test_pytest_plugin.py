@@ -184,6 +184,7 @@ def test_shared_permits_and_one_of_work_across_workers(suite: Suite) -> None:
     said = suite.run(
         "-n3 --dist=each",
         """
+        import fencedlock
         browser = one_of("browser", ["a", "b"])
 
         @pytest.mark.fencedlock(shared=["db"])
