@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from fencedlock._base.handle import handle_of
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import Deadline
+from fencedlock._runtime.loss import short_reason
 from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock.errors import FencedLockError, LockLostError
 from fencedlock.testing._locks import POLL_SECONDS, release
@@ -41,12 +43,7 @@ class Held:
 
     def ensure_held(self) -> None:
         """Raise NotHeld if the resource is known to be lost. This makes no request."""
-        try:
-            self._lock.ensure_held()
-        except LockLostError:
-            raise self._lost() from None
-        except FencedLockError as error:
-            raise self._unconfirmed(error) from None
+        self._fail_on_error(self._lock.ensure_held)
 
     def check(self) -> None:
         """Like :meth:`ensure_held`, but ask the server, which may have been flushed."""
@@ -58,12 +55,7 @@ class Held:
 
     def confirm(self) -> None:
         """Raise NotHeld unless the server confirms that the resource is still held."""
-        try:
-            self._lock.renew()
-        except LockLostError:
-            raise self._lost() from None
-        except FencedLockError as error:
-            raise self._unconfirmed(error) from None
+        self._fail_on_error(self._lock.renew)
 
     def release(self) -> None:
         """Release the resource. :meth:`confirm_release` reports the outcome."""
@@ -80,8 +72,16 @@ class Held:
         if not is_settled:
             raise self._unconfirmed("it did not respond to the release")
 
+    def _fail_on_error(self, call: Callable[[], None]) -> None:
+        try:
+            call()
+        except LockLostError:
+            raise self._lost() from None
+        except FencedLockError as error:
+            raise self._unconfirmed(error) from None
+
     def _lost(self) -> NotHeld:
-        reason = self._hold.reason.partition(". Likely causes")[0]
+        reason = short_reason(self._hold)
         what = "its value of" if self.need.pool else "the resource"
         return NotHeld(
             f"fencedlock: this worker has lost {what} {self.need.resource}, so another test may "

@@ -22,7 +22,9 @@ def fixtures_of(item: pytest.Item) -> list[pytest.FixtureDef[object]]:
 
 def fixtures_set_up_for(item: pytest.Item) -> list[pytest.FixtureDef[object]]:
     """Return the definitions of the fixtures that a running test has got, in whatever way."""
-    request = getattr(item, "_request", None)  # an item of another plugin may have none
+    if not (isinstance(item, pytest.Function) or hasattr(item, "_request")):
+        return []  # an item of another plugin, such as a linter
+    request = _private(item, "_request")  # False once the test has ended
     return list(_private(request, "_fixture_defs").values()) if request else []
 
 
