@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import redis
-import redis_lock
 
 import fencedlock
 from fencedlock._backends.etcd.connections import TXN
@@ -65,6 +64,8 @@ def redis_py(port: int, name: str, sleep_seconds: float = 0.1) -> Lock:
 
 def python_redis_lock(port: int, name: str) -> Lock:
     """BLPOP on a list wakes its waiters. The first one that asks gets the lock."""
+    import redis_lock
+
     lock = redis_lock.Lock(_client(port), name, expire=LEASE_SECONDS)
     return Lock(lock.acquire, lock.release, partial(lock.acquire, blocking=False))
 

@@ -27,23 +27,29 @@ def begin() -> None:
     print("begun", flush=True)
 
 
-def lock_service(url: str, name: str) -> tuple[Callable[[], object], Callable[[], object]]:
-    """Return the calls of etcd's own Lock service, which runs the Go recipe in the server."""
-    import grpc
+class LockService:
+    """One lease on etcd's own Lock service, which runs the Go recipe in the server."""
 
-    from fencedlock._backends.etcd.messages import messages
+    def __init__(self, url: str) -> None:
+        import grpc
 
-    known = messages()
-    channel = grpc.insecure_channel(url.removeprefix("etcd://"))
-    grant: Any = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
-    lock: Any = channel.unary_unary("/v3lockpb.Lock/Lock")
-    unlock: Any = channel.unary_unary("/v3lockpb.Lock/Unlock")
-    answer = grant(known.LeaseGrantRequest(TTL=3600).SerializeToString())
-    lease = known.LeaseGrantResponse.FromString(answer).ID
-    # These messages of ours have the same fields as LockRequest and UnlockRequest.
-    asking = known.KeyValue(key=name.encode(), create_revision=lease).SerializeToString()
-    leaving = known.KeyValue(key=b"%b/%x" % (name.encode(), lease)).SerializeToString()
-    return lambda: lock(asking), lambda: unlock(leaving)
+        from fencedlock._backends.etcd.messages import messages
+
+        self._known = messages()
+        channel = grpc.insecure_channel(url.removeprefix("etcd://"))
+        grant: Any = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
+        self._lock: Any = channel.unary_unary("/v3lockpb.Lock/Lock")
+        self._unlock: Any = channel.unary_unary("/v3lockpb.Lock/Unlock")
+        answer = grant(self._known.LeaseGrantRequest(TTL=3600).SerializeToString())
+        self._lease = self._known.LeaseGrantResponse.FromString(answer).ID
+
+    def calls(self, name: str) -> tuple[Callable[[], object], Callable[[], object]]:
+        """Return the calls that acquire and release the lock with this name."""
+        # These messages of ours have the same fields as LockRequest and UnlockRequest.
+        message = self._known.KeyValue
+        asking = message(key=name.encode(), create_revision=self._lease).SerializeToString()
+        leaving = message(key=b"%b/%x" % (name.encode(), self._lease)).SerializeToString()
+        return lambda: self._lock(asking), lambda: self._unlock(leaving)
 
 
 def processes(
@@ -56,7 +62,7 @@ def processes(
 
     def contend(number: int) -> None:
         if kind == LOCK_SERVICE:
-            acquire, release = lock_service(url, name)
+            acquire, release = LockService(url).calls(name)
         else:
             arguments = (name, 4) if kind == "Semaphore" else (name,)
             lock = getattr(fencedlock, kind)(*arguments, client=fencedlock.connect(url))

@@ -20,10 +20,11 @@ import select
 import socket
 import statistics
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NamedTuple
 
 from tests.support.servers import RedisServer
 from tests.tools.benchmarks.contestants import (
@@ -86,47 +87,71 @@ CONTESTANTS: dict[str, tuple[Make, str]] = {
 """The locks, and the packages that they need."""
 
 
-@contextmanager
-def delayed(ports: Sequence[int], trip_seconds: float) -> Iterator[list[int]]:
-    """Yield ports that lead to these ones by a way that takes so long, there and back."""
-    receiving, sending = _spawn.Pipe(duplex=False)
-    link = _spawn.Process(target=_forward, args=(ports, trip_seconds / 2, sending), daemon=True)
-    link.start()
-    try:
-        yield receiving.recv()
-    finally:
-        link.kill()
-        link.join()
+class _Way(NamedTuple):
+    """One direction of a connection."""
+
+    source: socket.socket
+    sink: socket.socket
+    asks: bool
+    """True for the direction from the client to the server."""
 
 
-def _forward(ports: Sequence[int], seconds: float, told: Connection) -> None:
+class _Sockets:
+    """The sockets of the process that forwards. It sends the ports that it listens on."""
+
+    def __init__(self, ports: Sequence[int], told: Connection) -> None:
+        self.poll = select.epoll()
+        self._ways: dict[int, _Way] = {}
+        self._gates = {}
+        for port in ports:
+            gate = socket.create_server(("127.0.0.1", 0), backlog=1024)
+            self._gates[gate.fileno()] = gate, port
+            self.poll.register(gate, select.EPOLLIN)
+        told.send([gate.getsockname()[1] for gate, _ in self._gates.values()])
+
+    def receive(self, timeout_seconds: float | None) -> Iterator[tuple[_Way, bytes]]:
+        """Accept new connections, and yield the packets. An empty packet ends its way."""
+        for descriptor, _ in self.poll.poll(timeout_seconds):
+            if descriptor in self._gates:
+                self._accept(*self._gates[descriptor])
+                continue
+            way = self._ways[descriptor]
+            try:
+                data = way.source.recv(1 << 16)
+            except ConnectionError:
+                data = b""
+            if not data:
+                self.poll.unregister(way.source)
+                del self._ways[descriptor]
+            yield way, data
+
+    def _accept(self, gate: socket.socket, port: int) -> None:
+        client, _ = gate.accept()
+        server = socket.create_connection(("127.0.0.1", port))
+        for way in (_Way(client, server, asks=True), _Way(server, client, asks=False)):
+            way.source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.poll.register(way.source, select.EPOLLIN)
+            self._ways[way.source.fileno()] = way
+
+
+def _deliver(sink: socket.socket, data: bytes) -> None:
+    with suppress(OSError):  # the receiver has closed its connection
+        if data:
+            sink.sendall(data)
+        else:
+            sink.shutdown(socket.SHUT_WR)
+
+
+def _forward(ports: Sequence[int], trip_seconds: float, told: Connection) -> None:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    poll, gates = select.epoll(), {}
-    for port in ports:
-        gate = socket.create_server(("127.0.0.1", 0))
-        gates[gate.fileno()] = gate, port
-        poll.register(gate, select.EPOLLIN)
-    told.send([gate.getsockname()[1] for gate, _ in gates.values()])
-    ways: dict[int, tuple[socket.socket, socket.socket, bool]] = {}
+    sockets = _Sockets(ports, told)
+    seconds = trip_seconds / 2
     under_way: list[tuple[float, int, socket.socket, bytes]] = []
     answers_at: dict[socket.socket, float] = {}
     numbers = itertools.count()
     while True:
-        for descriptor, _ in poll.poll(0):
-            if descriptor in gates:
-                gate, port = gates[descriptor]
-                pair = gate.accept()[0], socket.create_connection(("127.0.0.1", port))
-                for end, other, asks in ((*pair, True), (*pair[::-1], False)):
-                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    poll.register(end, select.EPOLLIN)
-                    ways[end.fileno()] = end, other, asks
-                continue
-            source, sink, asks = ways[descriptor]
-            data = source.recv(1 << 16)
-            if not data:
-                poll.unregister(source)
-            now = time.perf_counter()
-            at = now + seconds
+        for (source, sink, asks), data in sockets.receive(0):
+            at = time.perf_counter() + seconds
             if asks:
                 answers_at[sink] = at + seconds
             else:
@@ -134,10 +159,45 @@ def _forward(ports: Sequence[int], seconds: float, told: Connection) -> None:
             heapq.heappush(under_way, (at, next(numbers), sink, data))
         while under_way and under_way[0][0] <= time.perf_counter():
             _, _, sink, data = heapq.heappop(under_way)
-            if data:
-                sink.sendall(data)
+            _deliver(sink, data)
+
+
+def forward_cheaply(ports: Sequence[int], trip_seconds: float, told: Connection) -> None:
+    """Forward for benchmarks that need all CPUs, with a less precise delay.
+
+    The process sleeps between packets. To wake up less often, it forwards requests at once, and
+    delays the server's packets by a whole round trip. The server's processing time is added.
+    """
+    sockets = _Sockets(ports, told)
+    under_way: deque[tuple[float, socket.socket, bytes]] = deque()
+    while True:
+        if under_way:  # The timeout of epoll would be rounded up to a millisecond.
+            select.select([sockets.poll], [], [], max(0, under_way[0][0] - time.perf_counter()))
+        for way, data in sockets.receive(0 if under_way else None):
+            if way.asks:
+                _deliver(way.sink, data)
             else:
-                sink.shutdown(socket.SHUT_WR)
+                under_way.append((time.perf_counter() + trip_seconds, way.sink, data))
+        while under_way and under_way[0][0] <= time.perf_counter():
+            _, sink, data = under_way.popleft()
+            _deliver(sink, data)
+
+
+@contextmanager
+def delayed(
+    ports: Sequence[int],
+    trip_seconds: float,
+    forward: Callable[[Sequence[int], float, Connection], None] = _forward,
+) -> Iterator[list[int]]:
+    """Yield ports that lead to these ones by a way that takes so long, there and back."""
+    receiving, sending = _spawn.Pipe(duplex=False)
+    link = _spawn.Process(target=forward, args=(ports, trip_seconds, sending), daemon=True)
+    link.start()
+    try:
+        yield receiving.recv()
+    finally:
+        link.kill()
+        link.join()
 
 
 def measure(servers: Sequence[RedisServer], labels: Sequence[str], rounds: int) -> Table:

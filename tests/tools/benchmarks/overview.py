@@ -17,7 +17,7 @@ from typing import NamedTuple
 from tests.support.servers import ServerProcess
 from tests.tools.benchmarks import contestants, crowds, handoff, postgresql, uncontended
 from tests.tools.benchmarks.contestants import Lock
-from tests.tools.benchmarks.crowd_worker import lock_service
+from tests.tools.benchmarks.crowd_worker import LockService
 from tests.tools.benchmarks.tables import Table
 
 PROCESSES = (2, 8, 32)
@@ -44,7 +44,7 @@ class _Field(NamedTuple):
 
 
 def _etcd_service(url: str) -> Lock:
-    return Lock(*lock_service(url, "service"))
+    return Lock(*LockService(url).calls("service"))
 
 
 @contextmanager
