@@ -179,6 +179,14 @@ class Detail(Enum):
 
     ALL = auto()
     NO_LEASES = auto()
-    """The remaining times may be 0. This saves one request for each lease on etcd."""
+    """For a message that explains a wait. The remaining times may be 0.
+
+    This saves one request for each lease on etcd.
+    """
+    QUEUE = auto()
+    """For the takeover. Like ``NO_LEASES``, but the blockers may also be missing.
+
+    This saves a scan of ``pg_locks`` on PostgreSQL.
+    """
     LOCK_HOLDER = auto()
-    """Like ``NO_LEASES``. Waiters, blockers and a shared lock's holders may also be missing."""
+    """Like ``QUEUE``, but the waiters and a shared lock's holders may also be missing."""

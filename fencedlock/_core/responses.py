@@ -52,7 +52,7 @@ class Waiting:
     ttl_seconds: float = math.inf
     """The server's own limit on how long it keeps the waiter without a keepalive."""
     position: int = 0
-    """How many other waiters are ahead of the claim, or 0 if the server did not report it."""
+    """At least this many other waiters are ahead of the claim. 0 if the server did not count."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -256,6 +256,8 @@ class Acquisition(ABC):
         """Sleep until the claim is granted or closed, has to poll the server, or times out."""
         if not self._log_at:
             self._log_at = response.asked_at + SLOW_SECONDS
+        if self.state.takes_over:
+            self.state.scheduler.check_liveness_soon(check_delay_seconds(claim))
         wake_at = min(self._deadline, self._outage_poll_at())
         while claim.grant is None and not claim.closed:
             now = now_seconds()
@@ -410,8 +412,6 @@ class Acquisition(ABC):
         """Prepare a claim for its first sleep. Call it before reading what would end the sleep."""
         if claim.wakeup is None:
             self.prepare_to_sleep(claim)
-            if self.state.takes_over:
-                self.state.scheduler.check_liveness_soon(check_delay_seconds(claim))
 
     def _record_gone(self, claim: Claim) -> None:
         if claim.issued is None and not claim.detached:

@@ -92,7 +92,8 @@ class Scheduler:
       heartbeat recalculate the time from the schedules.
     - ``_connection_check_at``, ``_liveness_check_at``: any thread sets one if it is unset. The
       heartbeat unsets it before each check and sets it afterwards. No mutex. :meth:`begin` may
-      write back a time that it has just read, which only causes an early check.
+      write back a time that it has just read, which only causes an early check. Any thread also
+      lowers ``_liveness_check_at``. If two do so at once, the check may be up to a second late.
     - ``_unsynced``, ``_mailbox``: any thread adds and the heartbeat removes, in single operations
       without a mutex.
     - ``_worker``, ``_failures``: changed only by the heartbeat thread, if an exception ends it.
@@ -208,8 +209,8 @@ class Scheduler:
 
     def check_liveness_soon(self, delay_seconds: float = 0.0) -> None:
         """Start checking whether the processes ahead of the waiting claims are still alive."""
-        if self._liveness_check_at == math.inf:
-            due = now_seconds() + LIVENESS_CHECK_SECONDS + delay_seconds
+        due = now_seconds() + LIVENESS_CHECK_SECONDS + delay_seconds
+        if due < self._liveness_check_at:
             self._liveness_check_at = due
             self.wake_by(due)
 

@@ -1,7 +1,8 @@
 """Frees the lock of a process on this host that has ended, without waiting for its lease to expire.
 
 The id of each claim identifies its process. A waiter asks the server once who is ahead of it. From
-then on, it only checks locally whether those processes still exist. Decision 17 has the reasons.
+then on, it only checks locally whether those processes still exist. A waiter that is far back in
+the queue first leaves this to the waiters ahead. Decision 17 has the reasons.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from fencedlock._runtime.scheduler import LIVENESS_CHECK_SECONDS
 from fencedlock.errors import FencedLockError
 
 FEW_PROCESSES = 4
-MAX_SLOWDOWN = 5
-"""If every claim has more than a few processes ahead, checks get rarer, by up to this factor."""
+"""A claim with more than a few waiters ahead begins its checks later, and repeats them less often.
+"""
 
+DELAY_PER_WAITER_SECONDS = 0.05
 MAX_DELAY_SECONDS = 1.0
 """How long a claim that is far back in a queue leaves the checks to the waiters ahead of it."""
 
@@ -47,7 +49,22 @@ def check_delay_seconds(claim: Claim) -> float:
     """Return how long after its first request a claim begins to check the processes ahead."""
     if claim.position < FEW_PROCESSES:
         return 0.0
-    return min(claim.position * LIVENESS_CHECK_SECONDS, MAX_DELAY_SECONDS)
+    return min(claim.position * DELAY_PER_WAITER_SECONDS, MAX_DELAY_SECONDS)
+
+
+def _start_times(claims: list[Claim]) -> dict[BoundLock, float]:
+    """Return when the checks begin for each lock that these queued claims wait for."""
+    starts: dict[BoundLock, float] = {}
+    for claim in claims:
+        start_at = claim.first_sent_at + check_delay_seconds(claim)
+        starts[claim.bound] = min(start_at, starts.get(claim.bound, math.inf))
+    return starts
+
+
+def _interval_seconds(ahead: list[Neighbour] | None) -> float:
+    """Return the time between two checks for a claim that has these processes ahead."""
+    slowdown = max(1, len(ahead or ()) / FEW_PROCESSES)
+    return min(slowdown * LIVENESS_CHECK_SECONDS, MAX_DELAY_SECONDS)
 
 
 def holder_has_ended(state: ClientState, claim: Claim) -> bool:
@@ -76,7 +93,7 @@ def take_over(
     has_ended = cache(Neighbour.has_ended)  # one process may hold many permits
     processes: list[Neighbour | None] = []
     try:
-        info = bound.inspect(timeout_seconds, Detail.NO_LEASES)
+        info = bound.inspect(timeout_seconds, Detail.QUEUE)
         for holder in info.holders:
             process = neighbour_of(holder.acquisition_id, state.client_id)
             if process is None or not has_ended(process):
@@ -122,6 +139,8 @@ class LivenessMonitor:
         """For each server that has failed, the time until which it is not asked."""
         self._rest_until: dict[BoundLock, float] = {}
         """For each crowded lock, the time until which it is inspected only if a process ends."""
+        self._earliest_check_at = 0.0
+        """A check of very many claims is costly, so a new claim must not cause one before this."""
         self._checks = 0
 
     def check(self, spare_seconds: Callable[[], float]) -> float:
@@ -130,12 +149,13 @@ class LivenessMonitor:
         ``spare_seconds`` returns how long a request may take without delaying a renewal.
         """
         now = now_seconds()
+        if now < self._earliest_check_at:
+            return self._earliest_check_at
         time_slice = Deadline(LIVENESS_CHECK_SECONDS)
         claims = self._state.registered_claims()
-        starts = [claim.first_sent_at + check_delay_seconds(claim) for claim in claims]
-        if min(starts, default=now) > now:
-            return min(starts)
-        oldest = {claim.bound: claim for claim in reversed(claims) if claim.has_queued}
+        queued = [claim for claim in claims if claim.has_queued]
+        starts = _start_times(queued)
+        oldest = {claim.bound: claim for claim in reversed(queued) if starts[claim.bound] <= now}
         watched_before = self._ahead
         self._ahead = {claim: watched_before.get(claim) for claim in oldest.values()}
         self._rest_until = {bound: at for bound, at in self._rest_until.items() if at > now}
@@ -155,17 +175,11 @@ class LivenessMonitor:
                     self._pause_until[server] = now + ERROR_PAUSE_SECONDS
                 else:
                     self._ahead[claim] = [process for process in found if process not in ended]
-        if not claims:
-            return math.inf
-        return now + LIVENESS_CHECK_SECONDS * self._slowdown(len(claims))
-
-    def _slowdown(self, claim_count: int) -> float:
-        """Return by what factor to check less often, if turns are far off or checks are costly."""
-        fewest_ahead = min([len(ahead or ()) for ahead in self._ahead.values()], default=0)
-        for_distance = min(fewest_ahead / FEW_PROCESSES, MAX_SLOWDOWN)
-        for_locks = len(self._ahead) / LOCKS_PER_CHECK
-        for_claims = claim_count / CLAIMS_PER_CHECK
-        return max(1, for_distance, for_locks, for_claims)
+        cost = max(len(starts) / LOCKS_PER_CHECK, len(claims) / CLAIMS_PER_CHECK)
+        self._earliest_check_at = now + LIVENESS_CHECK_SECONDS * cost
+        due_times = [now + _interval_seconds(ahead) for ahead in self._ahead.values()]
+        due_times += [max(at, now + LIVENESS_CHECK_SECONDS) for at in starts.values() if at > now]
+        return max(min(due_times, default=math.inf), self._earliest_check_at)
 
     def _take_over(self, claim: Claim, timeout_seconds: float) -> list[Neighbour] | None:
         claim.saw_holder("")  # the same report must not trigger another request

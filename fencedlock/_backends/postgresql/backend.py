@@ -146,7 +146,7 @@ class PostgreSQLBackend(Backend):
 
     def ping(self, timeout_seconds: float) -> None:
         # This reads a table, so that missing privileges show as well.
-        self._server.value("SELECT fencedlock.inspect_v1('', true)", timeout_seconds)
+        self._server.value("SELECT fencedlock.inspect_v1('', true, true)", timeout_seconds)
 
     def diagnose(self, timeout_seconds: float) -> PostgreSQLDiagnosis:
         return PostgreSQLDiagnosis(self._server, timeout_seconds)

@@ -61,6 +61,12 @@ MAX_TURN_US = 3 * US_PER_SECOND
 MAX_COUNTED_WAITERS = 200
 """How much of the queue a poll reads to choose its next interval."""
 
+FAR_POSITION = 20
+"""How many waiters ahead are counted for a waiter that does not poll.
+
+From this position on, a waiter leaves the takeover to the others for the longest time.
+"""
+
 MIN_POLL_STEP_US = US_PER_MS
 MAX_POLL_STEP_US = 10 * US_PER_MS
 """The limits of what each place in the queue adds to the poll interval."""

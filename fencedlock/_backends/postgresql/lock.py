@@ -215,8 +215,8 @@ class PostgreSQLLock:
     def _waiting_response(self, claim: Claim, words: list[str], asked_at: float) -> Waiting:
         """Parse the rest of the reply ``waiting``, and decide when the claim polls."""
         self._server.listening.resume()
-        left_us, poll_us, ticket = map(int, words[:3])
-        owner = "".join(words[3:])
+        left_us, poll_us, ticket, position = map(int, words[:4])
+        owner = "".join(words[4:])
         now = now_seconds()
         held_until = now + max(left_us / 1e6, MIN_RECHECK_SECONDS) if owner else 0.0
         recheck_at = held_until or math.inf
@@ -229,7 +229,7 @@ class PostgreSQLLock:
             poller.leave(claim)
         if self._is_polled_for(claim):
             recheck_at = math.inf
-        return Waiting(asked_at, 0, recheck_at, owner, held_until=held_until)
+        return Waiting(asked_at, 0, recheck_at, owner, held_until=held_until, position=position)
 
     def _blocked_response(
         self, claim: Claim, error: BackendError, timeout_seconds: float
@@ -384,9 +384,11 @@ class PostgreSQLLock:
         self._call("raise_floor_v1", arguments, timeout_seconds, attempts=2)
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
-        sql = f"SELECT fencedlock.inspect_v1('{self.key}', {detail is not Detail.LOCK_HOLDER})"
-        # This detail only serves a waiter, for example to explain its timeout.
-        start_by = now_seconds() if detail is Detail.NO_LEASES else math.inf
+        with_waiters = detail is not Detail.LOCK_HOLDER
+        with_blockers = detail in (Detail.ALL, Detail.NO_LEASES)
+        sql = f"SELECT fencedlock.inspect_v1('{self.key}', {with_waiters}, {with_blockers})"
+        # These details only serve a waiter, for example to explain its timeout.
+        start_by = now_seconds() if detail in (Detail.NO_LEASES, Detail.QUEUE) else math.inf
         found = json.loads(self._server.value(sql, timeout_seconds, start_by))
         row = found["lock"] or {}
         now_us = found["now_us"]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import StrEnum
-from typing import NamedTuple
 
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
@@ -41,21 +40,6 @@ class Hearing(StrEnum):
     """Nothing is known yet, or publishing was refused. The client asks for advice."""
     UNSUBSCRIBED = "!"
     """Subscribing was refused. The client asks for advice, and its waiters keep their turns."""
-
-
-class Advice(NamedTuple):
-    """What a script tells a waiter about polling."""
-
-    rank: int
-    """Roughly how many waiters are ahead."""
-    is_refused: bool
-    """True if a script of this client, or of another user of the lock, may not publish."""
-
-    @classmethod
-    def read(cls, word: bytes) -> Advice:
-        """Parse ``!rank,refused``. Raises ValueError."""
-        rank, refused = word[1:].split(b",")
-        return cls(int(rank), refused == b"1")
 
 
 class Polling:
@@ -94,29 +78,31 @@ class Polling:
         self._update(now)
         self._warn("this client to subscribe", f" ({error})")
 
-    def advised(self, advice: Advice) -> None:
-        """Record the advice in a reply."""
+    def advised(self, *, is_refused: bool) -> None:
+        """Record the advice in a reply: whether some client of the lock may not publish."""
         now = now_seconds()
-        if advice.is_refused:
+        if is_refused:
             self._unpublished_until = now + REMEMBER_SECONDS
             self._warn("at least one client to publish release notifications")
         self._update(now)
 
-    def plan_poll(self, now: float, rank: int, idle_seconds: float, trip_seconds: float) -> float:
+    def plan_poll(
+        self, now: float, position: int, idle_seconds: float, trip_seconds: float
+    ) -> float:
         """Return the local time of a waiter's next poll, and count it towards the rate limit.
 
         Args:
             now: The local time.
-            rank: How many waiters are ahead.
+            position: Roughly how many waiters are ahead.
             idle_seconds: The time since the lock was last granted.
             trip_seconds: How long the waiter's last request took.
         """
         spent_until = max(now, self._budget_spent_until) + 1 / MAX_POLLS_PER_SECOND
         self._budget_spent_until = min(spent_until, now + MAX_DELAY_SECONDS)
         # Each turn ahead takes a round trip, so the polls slow down if they overload the server.
-        for_rank = SECONDS_PER_PLACE + rank * max(SECONDS_PER_PLACE, trip_seconds)
+        for_position = SECONDS_PER_PLACE + position * max(SECONDS_PER_PLACE, trip_seconds)
         for_hold = min(FRACTION_OF_HOLD * idle_seconds, IDLE_SECONDS)
-        return max(now + for_rank, now + for_hold, self._budget_spent_until)
+        return max(now + for_position, now + for_hold, self._budget_spent_until)
 
     def _update(self, now: float) -> None:
         if now < self._unsubscribed_until:

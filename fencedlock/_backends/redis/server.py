@@ -16,7 +16,7 @@ from fencedlock._backends.redis.connections import (
 )
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.first_connection import read_time_us
-from fencedlock._backends.redis.polling import Advice, Polling
+from fencedlock._backends.redis.polling import Polling
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.server_time import ServerTime
@@ -339,11 +339,8 @@ class RedisServer(ServerTime):
                 return token, asked_at + claim.lease_seconds * TRUSTED_FRACTION, False, False
             words = reply.split()
             kind = words[0]
-            rank = 0
             if words[-1][:1] == b"!":
-                advice = Advice.read(words.pop())
-                self.polling.advised(advice)
-                rank = advice.rank
+                self.polling.advised(is_refused=words.pop() == b"!1")
             if claim.shared is not None and kind in (b"+granted", b"+waiting", b"+busy"):
                 claim.shared.saw_limit(int(words.pop()))
             if kind == b"+granted":
@@ -360,8 +357,12 @@ class RedisServer(ServerTime):
                 issued = int(words[1])
                 now = now_seconds()
                 held_until = now + max(int(words[2]), _MIN_RECHECK_MS) / 1000
-                recheck_at = min(held_until, self._poll_at(claim, issued, rank, asked_at, now))
-                return Waiting(asked_at, issued, recheck_at, _last(words, 4), "", held_until)
+                position = int(words[3])
+                recheck_at = min(held_until, self._poll_at(claim, issued, position, asked_at, now))
+                owner = _last(words, 5)
+                return Waiting(
+                    asked_at, issued, recheck_at, owner, held_until=held_until, position=position
+                )
             if kind == b"+busy":
                 return Busy(_last(words, 2))
             if kind == b"+gone":
@@ -377,11 +378,13 @@ class RedisServer(ServerTime):
             raise refusal(claim.bound.name, claim.kind, kind_in_use)
         raise self._unexpected_reply(reply)
 
-    def _poll_at(self, claim: Claim, issued: int, rank: int, asked_at: float, now: float) -> float:
+    def _poll_at(
+        self, claim: Claim, issued: int, position: int, asked_at: float, now: float
+    ) -> float:
         """Return the local time at which a waiter polls. Infinite if it will be notified."""
         if self.polling.is_needed(now):
             idle_seconds = abs(self.server_us(now) - issued) / 1e6  # A token is a time.
-            return self.polling.plan_poll(now, rank, idle_seconds, now - asked_at)
+            return self.polling.plan_poll(now, position, idle_seconds, now - asked_at)
         subscriber = self._subscriber if len(self._subscribers) == 1 else self._subscriber_of(claim)
         return math.inf if subscriber.is_open else now + _UNSUBSCRIBED_RECHECK_SECONDS
 

@@ -240,7 +240,7 @@ def test_a_waiter_polls_more_often_until_its_event_loop_subscribes(
         bound = backend.bind_lock(name)
         claim = Claim(f"{client_id}/1/1", bound, current_owner(), 10, fair=True, blocking=True)
         now = now_seconds()
-        answer = backend.read_claim_response(claim, b"+waiting 5 30000\r\n", now)
+        answer = backend.read_claim_response(claim, b"+waiting 5 30000 0\r\n", now)
         return float(answer.recheck_at - now)
 
     async def main() -> None:

@@ -208,14 +208,15 @@ BEGIN
 END $$;
 
 -- Gives a claim a place in the queue, or keeps its place. own is its row, or NULLs if it has none.
--- p_must_poll: the lock may change hands without a notification. Returns <poll_us> <ticket>.
+-- p_must_poll: the lock may change hands without a notification.
+-- Returns: <poll_us> <ticket> <position>
 CREATE OR REPLACE FUNCTION fencedlock.enqueue_v1(
     l fencedlock.locks, r fencedlock.request_v1, own fencedlock.waiters, p_must_poll boolean
 ) RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     own_bell bigint := CASE WHEN fencedlock.is_listening_v1(r.bell) THEN r.bell END;
     idle_us bigint := r.now_us - CASE WHEN l.claim IS NULL THEN l.until_us ELSE l.since_us END;
-    ahead bigint;
+    ahead bigint := 0;
     step_us bigint;
     poll_us bigint := 0;
     turn_end_us bigint;
@@ -243,6 +244,11 @@ BEGIN
             r.min_poll_us
         );
         poll_us := least(poll_us, {MAX_POLL_US});
+    ELSIF own.ticket > l.queue_from AND r.min_poll_us IS NOT NULL THEN
+        SELECT count(*) INTO ahead FROM (
+            SELECT FROM fencedlock.waiters WHERE key = l.key AND ticket >= l.queue_from
+                AND ticket < own.ticket ORDER BY ticket LIMIT {FAR_POSITION}
+        ) AS queue;
     END IF;
     turn_end_us := CASE WHEN own_bell IS NULL THEN r.now_us + poll_us + {TURN_US} END;
     -- Most polls write nothing.
@@ -265,5 +271,5 @@ BEGIN
         l.queue_from := own.ticket;
         PERFORM fencedlock.save_v1(l);
     END IF;
-    RETURN concat_ws(' ', poll_us, own.ticket);
+    RETURN concat_ws(' ', poll_us, own.ticket, ahead);
 END $$;

@@ -3,7 +3,6 @@
 --
 -- KEYS: see keys.lua. For channels, see queue.lua.
 local MUTE_US = 60000000 -- for how long a refused notification is reported to the lock's waiters
-local MAX_RANK = 256
 
 -- Lets a waiter that may not subscribe keep its turn for RECONNECT_US after this request, like a
 -- waiter that is reconnecting (see awaits). Hand-offs would otherwise take it for dead. A
@@ -22,24 +21,10 @@ local function first_polls()
   return beat and string.find(beat, '^%d+ %d+ 0') ~= nil
 end
 
--- Returns the number of entries ahead of this one, rounded down to a power of two.
-local function rank_of(place)
-  local ticket, rank = tonumber(call('ZSCORE', queue, place) or 0), 0
-  while rank < MAX_RANK do
-    local next_rank = math.max(1, 2 * rank)
-    local there = call('ZRANGE', queue, next_rank, next_rank, 'WITHSCORES')[2]
-    if not there or tonumber(there) > ticket then
-      break
-    end
-    rank = next_rank
-  end
-  return rank
-end
-
--- Appends ' !rank,refused' to a reply if the caller has asked for that, or if a notification about
--- this lock was refused recently. refused is 1 in the latter case, and if the caller's own scripts
--- may not publish.
-local function with_advice(reply, channels, place)
+-- Appends ' !refused' to a reply if the caller has asked for that, or if a notification about this
+-- lock was refused recently. refused is 1 in the latter case, and if the caller's own scripts may
+-- not publish.
+local function with_advice(reply, channels)
   local publish_failed_at = call('HGET', lock, 'mute')
   local is_refused = publish_failed_at and math.abs(now_us - publish_failed_at) < MUTE_US
   if publish_failed_at and not is_refused then
@@ -48,7 +33,7 @@ local function with_advice(reply, channels, place)
   if is_refused or string.sub(channels, 2, 2) ~= ' ' then
     -- Nobody subscribes to this channel, so the test wakes nobody.
     is_refused = is_refused or type(redis.pcall('PUBLISH', string.sub(channels, 3) .. 'test', '')) == 'table'
-    reply.ok = reply.ok .. ' !' .. rank_of(place) .. (is_refused and ',1' or ',0')
+    reply.ok = reply.ok .. (is_refused and ' !1' or ' !0')
   end
   return reply
 end

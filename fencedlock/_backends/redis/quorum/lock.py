@@ -267,7 +267,8 @@ class QuorumLock:
                     claim, standing, results, now
                 )
             if join:
-                return Waiting(asked_at, 0, retry_at, ballot.holder_id, reason)
+                position = ballot.position()
+                return Waiting(asked_at, 0, retry_at, ballot.holder_id, reason, position=position)
             # Unless another claim has a majority, retry: the claims that block this one may be
             # about to end, like a hold that was released a moment ago.
             if ballot.is_outvoted(now) or retry_at >= give_up_at:

@@ -338,6 +338,10 @@ class Ballot:
         grants = [vote.claim.grant for vote in self.won(now)]
         return [grant for grant in grants if grant is not None]
 
+    def position(self) -> int:
+        """Return roughly how many waiters are ahead. A server that has not responded reports 0."""
+        return max([vote.claim.position for vote in self.votes], default=0)
+
     def standing(self, now: float) -> Standing:
         """Return the position of the claim relative to the competing claims."""
         won = self.won(now)

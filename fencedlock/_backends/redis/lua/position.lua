@@ -1,0 +1,18 @@
+-- Returns the number of entries ahead of this one in the queue, rounded down to a power of two, and
+-- at most MAX_POSITION. A waiter that is far back polls less often, and leaves the takeover to the
+-- waiters ahead (decision 17). ZRANK would be exact, but needs another ACL permission.
+--
+-- KEYS: see keys.lua
+local MAX_POSITION = 256
+local function position_of(place)
+  local ticket, position = tonumber(call('ZSCORE', queue, place) or 0), 0
+  while position < MAX_POSITION do
+    local further = math.max(1, 2 * position)
+    local there = call('ZRANGE', queue, further, further, 'WITHSCORES')[2]
+    if not there or tonumber(there) > ticket then
+      break
+    end
+    position = further
+  end
+  return position
+end
