@@ -13,10 +13,12 @@ would keep the earlier callers waiting.
 
 
 class Progress:
-    """Keeps the time for ``Backend.responded_at``. It is a hint, which any thread may assign."""
+    """Keeps the time for ``Backend.responded_at``. Its fields are hints, for any thread."""
 
     def __init__(self) -> None:
         self.responded_at: float = 0.0
+        self.round_trip_seconds: float | None = None
+        """The fastest round trip of a handshake, if the backend reports them."""
 
     def responded(self) -> None:
         """Record that the server has just responded."""
@@ -26,6 +28,12 @@ class Progress:
         """Assume that the server responds for this long, because the steps can't be observed."""
         if seconds >= SLOW_HANDSHAKE_SECONDS:
             self.responded_at = now_seconds() + seconds
+
+    def handshake_replied(self, began_at: float, asked_at: float) -> None:
+        """Record a reply in a handshake, given when the handshake and the request began."""
+        seconds = now_seconds() - asked_at
+        self.round_trip_seconds = min(seconds, self.round_trip_seconds or seconds)
+        self.handshake_advanced(began_at)
 
     def handshake_advanced(self, began_at: float) -> None:
         """Record a step of the handshake that began at this local time."""

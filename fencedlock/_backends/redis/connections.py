@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.errors import Meaning, meaning_of
+from fencedlock._backends.redis.handshakes import Handshakes
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.failures import record_attempt
@@ -109,9 +110,10 @@ class _Retry(NamedTuple):
 class Connections:
     """The pool of connections for requests.
 
-    A request takes an idle connection, or opens a new one. If too many connections are in use, it
-    waits until one is returned. A service thread, and a request with a short timeout, leave the
-    handshake to another thread. A later request can use the connection if this one has to leave.
+    A request takes an idle connection, or opens a new one. If too many connections are in use, or
+    are being opened (see ``handshakes.py``), it waits until one is returned or can be opened. A
+    service thread, and a request with a short timeout, leave the handshake to another thread. A
+    later request can use the connection if this one has to leave.
 
     The pool counts its connections through weak references. A connection that is lost to an
     interrupt therefore stops counting as soon as it is garbage-collected.
@@ -145,6 +147,7 @@ class Connections:
         """The connections of subscribers and event loops, which do not count towards the limit."""
         self._waiting: dict[Wakeup, None] = {}
         """The wakeups of the threads that wait for a connection, in order of arrival."""
+        self._handshakes = Handshakes(connector.progress)
         self._closed = False
         self._generation = 0
         """How often the master is known to have changed."""
@@ -153,10 +156,13 @@ class Connections:
         """True if a working connection has ended since the last :meth:`was_disconnected`."""
         self._callbacks = callbacks
 
-    def ask(self, packed: bytes, timeout_seconds: float, first: bytes = b"") -> Any:
+    def ask(
+        self, packed: bytes, timeout_seconds: float, first: bytes = b"", *, urgent: bool = False
+    ) -> Any:
         """Send one packed command, and return its reply of any type. Raises BackendError.
 
-        If ``first`` is given, that command is sent beforehand on the same connection.
+        If ``first`` is given, that command is sent beforehand on the same connection. For
+        ``urgent``, see :meth:`execute`.
         """
 
         def exchange(wire: Wire, packed: bytes) -> Any:
@@ -168,7 +174,7 @@ class Connections:
                 return error  # Raising it here would close a healthy connection.
 
         reply, _ = self.execute(
-            packed, timeout_seconds, now_seconds(), attempts=1, exchange=exchange
+            packed, timeout_seconds, now_seconds(), attempts=1, exchange=exchange, urgent=urgent
         )
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
@@ -246,7 +252,7 @@ class Connections:
             repack: Encodes the commands again if a connection had to be opened. That connection may
                 lead to a different server, which must receive the raised floors.
             arguments: The arguments of ``repack``.
-            urgent: If the pool is full, open a connection for this request instead of waiting.
+            urgent: If no connection is idle, open one for this request instead of waiting.
 
         Raises:
             BackendUnavailableError: The last attempt got no reply.
@@ -374,7 +380,7 @@ class Connections:
     # --- taking, opening and closing
 
     def _take(self, timeout_seconds: float, *, urgent: bool = False) -> Wire:
-        """Open a connection, or wait for an idle one if the pool is full.
+        """Open a connection, or wait for an idle one if the pool is full or is already growing.
 
         Raises BackendError if no connection can be opened, or if the timeout expires.
         """
@@ -382,30 +388,47 @@ class Connections:
         wakeup = Wakeup()
         try:
             self._waiting[wakeup] = None
-            while len(self._known) >= MAX_CONNECTIONS and not urgent:
+            while not (urgent or self._may_grow()):
+                if not self._idle:
+                    wakeup.wait(min(until - now_seconds(), POLL_SECONDS))
                 with suppress(IndexError):
                     return self._idle.pop()
-                left = until - now_seconds()
-                if left <= 0:
-                    raise BackendUnavailableError(
-                        f"all {MAX_CONNECTIONS} connections to the lock server at "
-                        f"{self._connector.where} are waiting for responses"
-                    )
-                wakeup.wait(min(left, POLL_SECONDS))
+                if now_seconds() >= until:
+                    raise self._no_connection_error()
+            handshake = self._handshakes.begin()
         finally:
             self._waiting.pop(wakeup, None)
         if is_service_thread() or until - now_seconds() < self._handshake_seconds / 2:
-            return self._open_in_background(until)
-        return self._open(self._known, until)
+            return self._open_in_background(handshake, until)
+        return self._grow(handshake, until)
 
-    def _open_in_background(self, until: float) -> Wire:
-        """Like :meth:`_open`, but the handshake goes on after ``until``, and is not wasted.
+    def _may_grow(self) -> bool:
+        return len(self._known) < MAX_CONNECTIONS and self._handshakes.has_room()
 
-        Unlike :meth:`_open`, this also limits the wait for steps that have no timeout: the lookup
+    def _no_connection_error(self) -> BackendUnavailableError:
+        if len(self._known) < MAX_CONNECTIONS:
+            return self._connector.unfinished_error()
+        return BackendUnavailableError(
+            f"all {MAX_CONNECTIONS} connections to the lock server at "
+            f"{self._connector.where} are waiting for responses"
+        )
+
+    def _grow(self, handshake: int, until: float) -> Wire:
+        """Open a connection for requests, and then let the next caller open one."""
+        try:
+            return self._open(self._known, until)
+        finally:
+            self._handshakes.end(handshake)
+            self._wake_waiter_or_close()
+
+    def _open_in_background(self, handshake: int, until: float) -> Wire:
+        """Like :meth:`_grow`, but the handshake goes on after ``until``, and is not wasted.
+
+        Unlike :meth:`_grow`, this also limits the wait for steps that have no timeout: the lookup
         of the host name, and the user's credential provider or connection class.
         """
         handshake_ends_at = now_seconds() + self._handshake_seconds
-        opening = Outcome(partial(self._open, self._known, handshake_ends_at))
+        opening = Outcome(partial(self._grow, handshake, handshake_ends_at))
         try:
             run_in_background(opening.produce, "fencedlock-connect")
             if wait_without_mutexes(partial(opening.wait, until - now_seconds())):

@@ -30,6 +30,7 @@ from fencedlock._backends.redis.errors import (
 from fencedlock._backends.redis.first_connection import (
     NO_HANDSHAKE,
     NO_REPLY,
+    UNFINISHED,
     explain_failure,
     is_hang_up,
     is_silent_handshake,
@@ -299,7 +300,7 @@ class Connector:
 
     def unfinished_error(self) -> BackendUnavailableError:
         """Return the error for a caller that can't wait any longer for a handshake."""
-        reason = "timed out" if self._contact.is_made else NO_REPLY
+        reason = UNFINISHED
         if self._password is not None and self._password.is_function:
             reason += ". It is also possible that the password function has not returned in time"
         return self._cannot_connect(reason)
@@ -353,12 +354,12 @@ def _open_bounded(
     progress: Progress, connect: Callable[[], socket.socket], timeout_seconds: float
 ) -> BoundedSocket:
     """Open a socket, and leave the rest of the timeout for the handshake of the client package."""
-    give_up_at = now_seconds() + timeout_seconds
-    on_step = partial(progress.handshake_advanced, now_seconds())
+    began_at = now_seconds()
+    give_up_at = began_at + timeout_seconds
     sock = call_interruptibly(connect, discard=methodcaller("close"))
     sock.settimeout(max(1e-3, give_up_at - now_seconds()))
-    on_step()
-    return BoundedSocket(sock, give_up_at, on_step)
+    progress.handshake_advanced(began_at)
+    return BoundedSocket(sock, give_up_at, partial(progress.handshake_replied, began_at))
 
 
 def _why_unusable(client: object) -> str:

@@ -21,6 +21,9 @@ PROBE_SECONDS = 0.25
 
 NO_REPLY = "timed out; check the address, and that no firewall blocks it"
 
+UNFINISHED = "timed out; the server may be unreachable, or this process may be overloaded"
+"""The reason if a caller runs out of time during a handshake that has not failed itself."""
+
 NO_HANDSHAKE = (
     "the TLS handshake timed out. If this port does not use TLS, use redis://; run "
     "'fencedlock doctor' to find out"

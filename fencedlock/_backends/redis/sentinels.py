@@ -12,7 +12,7 @@ from typing import NamedTuple
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.first_connection import NO_REPLY
+from fencedlock._backends.redis.first_connection import UNFINISHED
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
 from fencedlock._core.failures import as_final, is_final
 from fencedlock._core.passwords import Password
@@ -108,10 +108,12 @@ class Sentinels:
             BackendUnavailableError: No sentinel has responded.
             BackendMisconfiguredError: No sentinel knows the service.
         """
-        self._monitor.start()
         if self._contact.is_made:  # Otherwise wait for the errors, which say what is wrong.
             timeout_seconds = min(timeout_seconds, REQUEST_SECONDS)
-        host, port = self._ask_all(timeout_seconds).address
+        try:
+            host, port = self._ask_all(timeout_seconds).address
+        finally:
+            self._monitor.start()  # Last, so that it reuses the connections to the sentinels.
         return self._forced_host or host, port
 
     def report_switches_to(self, on_switch: Callable[[], object]) -> None:
@@ -215,7 +217,7 @@ class Sentinels:
         failure = f"no sentinel of {self.where} can be used"
         lasting = [error for error in errors if is_final(error)]
         if not lasting or len(lasting) < len(self._clients):  # A silent one may only be slow.
-            return BackendUnavailableError(f"{failure}: {errors[0] if errors else NO_REPLY}")
+            return BackendUnavailableError(f"{failure}: {errors[0] if errors else UNFINISHED}")
         if isinstance(lasting[0], BackendUnavailableError):
             return as_final(BackendUnavailableError(f"{failure}: {lasting[0]}"))
         return as_final(BackendMisconfiguredError(f"{failure}: {lasting[0]}"))

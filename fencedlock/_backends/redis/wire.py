@@ -63,21 +63,27 @@ class BoundedSocket:
     then, or that never stops sending, would keep it reading for ever. Such a peer is not a lock
     server, and must not make a caller exceed its timeout.
 
-    All methods that do not read are delegated to the real socket.
+    All other methods are delegated to the real socket. When data arrives, ``on_data`` is called
+    with the local time of the last request.
     """
 
     def __init__(
-        self, sock: socket.socket, give_up_at: float, on_data: Callable[[], None] | None = None
+        self, sock: socket.socket, give_up_at: float, on_data: Callable[[float], None] | None = None
     ) -> None:
         self.sock: socket.socket = sock
         self._on_data = on_data
         self._give_up_at = give_up_at
         self._bytes_left = _MAX_BYTES
+        self._asked_at = 0.0
 
     def allow(self, seconds: float, max_bytes: int = _MAX_BYTES) -> None:
         """Allow the next reply to have up to ``max_bytes``, and to take ``seconds`` from now."""
         self._give_up_at = now_seconds() + seconds
         self._bytes_left = max_bytes
+
+    def sendall(self, packed: bytes) -> None:
+        self._asked_at = now_seconds()
+        self.sock.sendall(packed)
 
     def recv(self, size: int) -> bytes:
         received = self._read(partial(self.sock.recv, size))
@@ -103,7 +109,7 @@ class BoundedSocket:
         if self._bytes_left < 0 or now_seconds() > self._give_up_at:
             raise TimeoutError("the response is too large or arrives too slowly")
         if size and self._on_data is not None:
-            self._on_data()
+            self._on_data(self._asked_at)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.sock, name)

@@ -116,11 +116,17 @@ class _AskingConnections:
         *,
         attempts: int = 1,
         exchange: Callable[[Wire, bytes], object] | None = None,
+        urgent: bool = False,
         **_: object,
     ) -> tuple[object, int]:
         both = partial(Wire.ask_lines, count=2)
         replies, sent = self._connections.execute(
-            pack("ASKING") + packed, timeout_seconds, now, attempts=attempts, exchange=both
+            pack("ASKING") + packed,
+            timeout_seconds,
+            now,
+            attempts=attempts,
+            exchange=both,
+            urgent=urgent,
         )
         return (replies[1] if exchange is None else replies[1:]), sent
 

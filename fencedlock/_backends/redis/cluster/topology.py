@@ -7,7 +7,9 @@ map, so the nodes that have failed most recently are asked last.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from fencedlock._backends.contact import Contact
@@ -22,7 +24,7 @@ from fencedlock._core.backend import BackendSettings
 from fencedlock._core.failures import is_final, record_attempt
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import Deadline, now_seconds
-from fencedlock._platform.interrupts import make_mutex
+from fencedlock._platform.interrupts import Event, make_mutex, wait_without_mutexes
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 SLOTS = 16384
@@ -67,6 +69,14 @@ class _SlotRange(NamedTuple):
     master: Endpoint
 
 
+class _FirstRequest(NamedTuple):
+    """One thread's attempt to get the first slot map."""
+
+    thread: int
+    deadline: Deadline
+    ended: Event
+
+
 class Topology:
     """The slot map of a cluster, and a backend for each master. The masters share their floors.
 
@@ -76,6 +86,7 @@ class Topology:
       modified, so it can be read without the mutex.
     - ``_refresh_from``: :meth:`refresh`, under the mutex when it begins and without it when it
       ends.
+    - ``_first_request``: any thread, under ``_mutex``.
     - ``_half_moved``, ``_doubted``, ``_first_map_seconds``: any thread, without the mutex. They are
       only hints.
     - ``floors`` and the two callbacks: replaced only before the first request.
@@ -99,6 +110,7 @@ class Topology:
         """For each slot whose keys are on two nodes, the local time when that was first seen."""
         self._refresh_from = 0.0
         """The local time from which the slot map may be requested again."""
+        self._first_request: _FirstRequest | None = None
         self._first_map_seconds = 0.0
         """How long it took to connect to a node and to get the first slot map."""
         self._doubted: dict[Endpoint, float] = {}
@@ -209,6 +221,34 @@ class Topology:
         Raises:
             BackendError: No map is known yet, and no node returns one.
         """
+        deadline = deadline or Deadline(max(MAP_SECONDS, self._settings.socket_timeout_seconds))
+        if self._map:
+            self._request_map(deadline)
+        else:
+            self._share_first_request(deadline)
+
+    def _share_first_request(self, deadline: Deadline) -> None:
+        """Request the first map, or wait for the thread that is requesting it.
+
+        A burst of callers would otherwise open many connections to a node that may not be needed
+        again. If that thread fails, each caller tries for itself.
+        """
+        own = _FirstRequest(threading.get_ident(), deadline, Event())
+        try:
+            with self._mutex:
+                first = self._first_request
+                if first is None or first.ended.is_set() or not first.deadline.left():
+                    first = own
+                    self._first_request = own
+            if first.thread != own.thread:  # Interrupts: reentrant.
+                seconds = min(deadline.left(), first.deadline.left())
+                wait_without_mutexes(partial(first.ended.wait, seconds))
+            if not self._map:
+                self._request_map(deadline)
+        finally:
+            own.ended.set()
+
+    def _request_map(self, deadline: Deadline) -> None:
         with self._mutex:
             now = now_seconds()
             if self._map and now < self._refresh_from:
@@ -216,7 +256,6 @@ class Topology:
             self._refresh_from = now + MAP_SECONDS
             known = dict.fromkeys((*(each.master for each in self._map), *self._nodes.first))
             endpoints = sorted(known, key=lambda endpoint: self._doubted.get(endpoint, 0.0))
-        deadline = deadline or Deadline(max(MAP_SECONDS, self._settings.socket_timeout_seconds))
         # An unresponsive node must leave time for the others, and for the request that needs the
         # map.
         each_seconds = min(MAP_SECONDS, max(0.01, deadline.left() / 3))
@@ -269,7 +308,9 @@ class Topology:
 
     def _ask_slots(self, endpoint: Endpoint, seconds: float) -> list[_SlotRange]:
         """Request the slot map from one node. Raise BackendError if that fails."""
-        reply = self.node_at(endpoint).connections.ask(pack("CLUSTER", "SLOTS"), seconds)
+        connections = self.node_at(endpoint).connections
+        # After a failover, renewals depend on the new map.
+        reply = connections.ask(pack("CLUSTER", "SLOTS"), seconds, urgent=bool(self._map))
         found = []
         try:
             for first, last, (host, port, *_), *_ in reply:
