@@ -27,6 +27,13 @@ from fencedlock.errors import BackendUnavailableError
 
 _T = TypeVar("_T")
 
+THREADS_PER_POOL = 8
+"""The most lock requests, and the most releases, that an event loop has in progress on one server.
+
+Each acquisition needs a release, so the smaller pool would limit both. This is also the most tasks
+that can share a commit on PostgreSQL. The threads start only when they are needed.
+"""
+
 
 class _Lane:
     """The threads for one server, so that an unresponsive server does not delay the others.
@@ -36,8 +43,8 @@ class _Lane:
     """
 
     def __init__(self) -> None:
-        self.request_threads = service_executor(8, "fencedlock-asyncio")
-        self.release_threads = service_executor(4, "fencedlock-asyncio")
+        self.request_threads = service_executor(THREADS_PER_POOL, "fencedlock-asyncio")
+        self.release_threads = service_executor(THREADS_PER_POOL, "fencedlock-asyncio")
         """The threads for releases and withdrawals, which must not queue behind lock requests."""
         self.responded_at = 0.0
         """The local time of the last response to a lock request or a release."""
