@@ -10,6 +10,7 @@ STATE_MUTEX = make_mutex()
 
 - the lease, the depth and the state of every hold;
 - the local queues;
+- the deadline of a claim's requests to PostgreSQL;
 - the queue of callbacks, so that callbacks run in the order of the state changes;
 - the counters of statistics;
 - the permits that a semaphore has handed out, and the client of a lock that has none of its own.

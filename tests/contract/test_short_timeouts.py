@@ -57,9 +57,15 @@ def test_callers_with_short_timeouts_get_through_a_handshake_that_outlasts_each_
 @pytest.mark.parametrize("server_kind", ["postgresql18"])
 @pytest.mark.parametrize("kind", ["thread", "task"])
 def test_a_caller_leaves_the_queue_for_a_connection_soon_after_its_timeout(
-    kind: str, backend: LockServer, wire: Any, connect: Connect, name: str
+    kind: str,
+    backend: LockServer,
+    wire: Any,
+    connect: Connect,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The server responds all the time, but serving all callers would take nine seconds."""
+    """The server responds all the time, but serving all callers would take over four seconds."""
+    monkeypatch.setattr("fencedlock._backends.postgresql.group_commit.MAX_RIDERS", 1)
     client = connect(wire.url)
     with fencedlock.Lock(name, client=client):
         wire.round_trip_seconds = ROUND_TRIP_SECONDS

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import pytest
 
 from tests.support.any_server import any_kind_of
+from tests.support.fixture_types import ServerOf
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
@@ -85,6 +86,14 @@ class GreenletTests:
     ) -> None:
         pytest.importorskip("psycopg", reason="psycopg is not installed", exc_type=ImportError)
         running = greenlets("silent_handshake", "postgresql://", name)
+        running.expect("done")
+        running.end()
+
+    @pytest.mark.slow
+    def test_a_killed_greenlet_does_not_affect_the_others_in_its_group_commit(
+        self, server_of: ServerOf, greenlets: Callable[..., Program], name: str
+    ) -> None:
+        running = greenlets("group_commit", server_of("postgresql").url, name)
         running.expect("done")
         running.end()
 

@@ -19,7 +19,8 @@ from fencedlock._backends.postgresql.errors import blocked, for_heartbeat
 from fencedlock._backends.postgresql.keys import full_name
 from fencedlock._backends.postgresql.lock import PostgreSQLLock
 from fencedlock._backends.postgresql.polling import Pollers
-from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server
+from fencedlock._backends.postgresql.requests import Reply
+from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Server
 from fencedlock._backends.postgresql.settings import Settings
 from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._backends.thread_calls import ThreadCalls

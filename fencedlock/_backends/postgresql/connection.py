@@ -132,7 +132,7 @@ class Connection:
             opened = call_without_blocking_eventlet(connect)
         except psycopg.errors.ConnectionTimeout as error:
             clear_frames(error.__traceback__)  # psycopg keeps the error in a local variable
-            raise errors.no_connection(target) from None
+            raise errors.no_connection(target, was_reached=was_reached) from None
         except (psycopg.Error, UnicodeError) as error:
             clear_frames(error.__traceback__)
             words = errors.words_of(error)

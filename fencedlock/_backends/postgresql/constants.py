@@ -38,6 +38,12 @@ ABANDONED_IDLE_US = 7 * 24 * 3600 * US_PER_SECOND
 SWEEP_STEP_ROWS = 100
 """How many names one step examines. This must exceed the number that are added meanwhile."""
 
+SWEEP_STEPS_PER_COMMIT = 4
+"""A step takes up to two advisory locks for each name, and keeps them until the commit.
+
+Without a limit, the new names of one group commit could fill the server's table of locks.
+"""
+
 SWEEP_PAUSE_US = 60 * US_PER_SECOND
 """The pause after each pass through the table."""
 

@@ -99,9 +99,11 @@ def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableEr
     return error
 
 
-def no_connection(target: Target) -> BackendUnavailableError:
+def no_connection(target: Target, *, was_reached: bool) -> BackendUnavailableError:
     """Return the error for a handshake that has timed out, as it does on the port of Redis."""
     why = "the connection timed out; check the address, and that PostgreSQL is running"
+    if was_reached:
+        why = "the connection timed out; the server may be unreachable, or overloaded"
     if target.password is not None and target.password.is_function:
         why += ". It is also possible that the password function has not returned in time"
     return _not_connected(target, why)

@@ -22,7 +22,8 @@ from fencedlock._backends.postgresql.open_checks import (
     checked_through_any_client,
 )
 from fencedlock._backends.postgresql.polling import Poller, Pollers
-from fencedlock._backends.postgresql.server import WITH_SESSION, Reply, Server, Statements
+from fencedlock._backends.postgresql.requests import Operation, Reply, Statements
+from fencedlock._backends.postgresql.server import WITH_SESSION, Server
 from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import has_reason, was_sent
@@ -43,6 +44,7 @@ from fencedlock._core.responses import (
 from fencedlock._core.retries import GRACE_SECONDS
 from fencedlock._core.shared_locks import WRITE, Allocation, info_of, refusal
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import interpreter_ends
 from fencedlock.errors import BackendError
 
@@ -64,7 +66,9 @@ Mode = Literal["try", "join", "stay", "attach"]
 class ClaimState:
     """The deadline of a claim's unanswered requests, and how the claim waits.
 
-    There is no mutex, because one thread at a time sends the requests that change the deadline.
+    One call at a time sends the requests that change the deadline. In a group commit, the carrier's
+    thread records the deadline. If the call has just ended, that thread sends nothing, so the
+    deadline is only later than necessary. ``STATE_MUTEX`` keeps it from lowering a newer deadline.
     """
 
     deadline_us: int = 0
@@ -84,7 +88,9 @@ class ClaimState:
 
     def sending(self, deadline_us: int) -> None:
         """Record that a request with this deadline is about to be sent."""
-        self.deadline_us = max(self.deadline_us, deadline_us)
+        with STATE_MUTEX:
+            if deadline_us > self.deadline_us:  # noqa: PLR1730 - Interrupts: no call.
+                self.deadline_us = deadline_us
 
     def settled(self, earlier_us: int) -> None:
         """Record that only the requests of earlier calls, with this deadline, may still arrive."""
@@ -119,7 +125,8 @@ class PostgreSQLLock:
         earlier_us = state.deadline_us
         if claim.closed:
             return Gone()
-        request = partial(self._acquire_sql, claim, _mode_of(claim, join))
+        statement = partial(self._acquire_sql, claim, _mode_of(claim, join))
+        request = Operation(self.key, statement, may_notify=False)
         try:
             reply = self._server.ask(request, timeout_seconds, start_by=_start_by(claim))
         except BackendError as error:
@@ -279,7 +286,8 @@ class PostgreSQLLock:
 
     def release(self, hold: Hold, timeout_seconds: float) -> ReleaseResponse:
         is_durable = self.needs_durable_release(hold)
-        request = partial(self.release_sql, hold, is_durable=is_durable)
+        statement = partial(self.release_sql, hold, is_durable=is_durable)
+        request = Operation(self.key, statement, may_notify=not is_durable)
         # A caller whose acquisition has timed out leaves a slow release to the heartbeat.
         start_by = math.inf if hold.release_deadline is None else now_seconds()
         try:

@@ -3,20 +3,20 @@
 Each connection costs the server a process, so callers queue up here instead of opening more. The
 rule is that **a renewal never waits behind other work**: it goes first, and other work never gets
 the last connection. :meth:`Pool._choose` decides which slot a caller may have, and changes no loan.
-:meth:`Pool._lend` is the only step that needs a mutex.
+A queued caller may not need a connection after all: see ``group_commit.py``.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
 from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.connection import Connection
+from fencedlock._backends.postgresql.requests import Operation, Reply
 from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Target
 from fencedlock._backends.postgresql.slot import LAST_CANCEL_SECONDS, Slot
 from fencedlock._core.retries import MIN_REQUEST_SECONDS
@@ -54,6 +54,8 @@ class Loan:
     """True once a signal handler or a destructor in its thread has asked for another connection."""
     is_new: bool = False
     """True if the connection was opened for this loan."""
+    reply: Reply | None = None
+    """The reply that a carrier has received for this loan's operation."""
     is_over: bool = False
     """Setting this frees the slot. The caller sets it if the return of the loan is interrupted.
 
@@ -63,11 +65,17 @@ class Loan:
     def __init__(
         self,
         timeout_seconds: float,
+        operation: Operation | None = None,
         *,
         is_urgent: bool = False,
         latest: float = math.inf,
         start_by: float = math.inf,
     ) -> None:
+        self.operation: Operation | None = operation
+        """What a carrier may send while this loan is queued."""
+        self.carriers: dict[Loan, None] = {}
+        """The loans that have sent this one's operation, unless the server has not run it."""
+        self.rider_wakeups: list[Wakeup] = []
         self._latest = latest
         self.start_by: float = start_by
         """From this time on, the time in the queue always counts, because the caller must leave."""
@@ -94,19 +102,42 @@ class Loan:
         """Return True if the thread runs other code, which may be waiting for other requests."""
         return self.is_interrupted or now_seconds() > self.until + CHECK_SECONDS
 
+    def is_served(self) -> bool:
+        """Return True if the loan has no more reason to wait in a queue."""
+        return self.slot is not None or self.reply is not None or self.is_over
+
+    def is_riding(self) -> bool:
+        """Return True if a carrier has the reply to this loan's operation, or is waiting for it."""
+        if self.reply is not None:
+            return True
+        running = [each for each in list(self.carriers) if not (each.is_over or each.is_stalled())]
+        return bool(running)
+
+    def was_not_run_by(self, carrier: Loan) -> None:
+        """Record that the carrier's copy of the operation has had no effect, and never will."""
+        del self.carriers[carrier]
+
+    def was_answered(self, reply: Reply) -> None:
+        """Record the reply to a carrier's copy of the operation."""
+        self.reply = reply
+
+
+_Queue = dict[Loan, None]
+"""Loans in the order of their arrival."""
+
 
 class _Queues(NamedTuple):
     """The loans that wait for a slot. The queues are served in this order."""
 
-    heartbeat: deque[Loan]
-    urgent: deque[Loan]
-    ordinary: deque[Loan]
+    heartbeat: _Queue
+    urgent: _Queue
+    ordinary: _Queue
 
 
 class Pool:
     """Lends connections to the heartbeat, then to urgent callers, then to the rest, each in order.
 
-    ``_mutex`` guards the start of a loan and the removal from a queue.
+    ``_mutex`` guards the start of a loan, the changes of a queue, and the addition of a rider.
 
     Interrupts: no call. **Call nothing while holding the mutex.**
 
@@ -129,7 +160,7 @@ class Pool:
         self._slots = [Slot() for _ in range(size)]
         self._loans: list[Loan] = []
         """The loans that have a slot, and some that have ended. Each new loan replaces the list."""
-        self._queues = _Queues(deque(), deque(), deque())
+        self._queues = _Queues({}, {}, {})
         self._waiting: dict[int | None, Loan] = {}
         """Each thread's queued loan, until it is over. Searching the queues would slow a crowd."""
         self.responded_at: float = 0.0
@@ -148,8 +179,11 @@ class Pool:
         """Set the function that has :meth:`trim` called by a given time."""
         self._trim_by = trim_by
 
-    def take(self, loan: Loan) -> Connection:
-        """Return a connection. Call :meth:`give_back` afterwards, even if this raises an error.
+    def take(self, loan: Loan) -> Connection | None:
+        """Return a connection, or None if the loan has got its reply from a carrier instead.
+
+        Call :meth:`give_back` afterwards, even if this raises an error. However this call ends, no
+        more carriers are added to the loan.
 
         Raises:
             BackendError: There is no connection by the deadline of the loan.
@@ -161,6 +195,8 @@ class Pool:
                 other.is_interrupted = True
         while True:
             slot = self._take_slot(loan)
+            if slot is None:
+                return None
             self._check(slot)
             if slot.connection is not None and not loan.is_urgent:
                 loan.restart()  # A pause of this process must not shorten the server's time.
@@ -184,9 +220,34 @@ class Pool:
             else:
                 self._lose(slot)
         loan.is_over = True
+        loan.operation = None  # It would keep a lock from being garbage-collected.
         if self._waiting.get(loan.thread) is loan:
             self._waiting.pop(loan.thread, None)
         self._serve()
+        # The riders come last, so that the server works on the next request while they run.
+        for wakeup in loan.rider_wakeups:
+            wakeup.wake()
+
+    def ordinary_queue(self) -> list[Loan]:
+        """Return the queued loans that are not urgent, in order."""
+        return list(self._queues.ordinary)
+
+    def deadline_in_queue(self, loan: Loan) -> float:
+        """Return when a queued loan times out, unless the server responds to another request."""
+        if loan.is_urgent:
+            return loan.until
+        seconds = max(loan.timeout_seconds, self._patience_seconds)
+        return max(loan.until, min(self.responded_at + seconds, loan.start_by))
+
+    def add_rider(self, carrier: Loan, rider: Loan) -> bool:
+        """Let the carrier send the rider's operation. Return False if the rider has moved on."""
+        queue = self._queues.ordinary
+        carrier.rider_wakeups.append(rider.wakeup)
+        with self._mutex:
+            if rider not in queue or rider.slot is not None or rider.is_over:
+                return False
+            rider.carriers[carrier] = None
+            return True
 
     # --- lending
 
@@ -218,7 +279,7 @@ class Pool:
         """Give the loan a slot, unless it needs none. Return False if it has to wait."""
         while True:
             before = self._loans
-            if loan.slot is not None or loan.is_over:
+            if loan.is_served():
                 return True
             slot = choose(loan)
             if slot is None:
@@ -231,19 +292,22 @@ class Pool:
                     return True
 
     def _serve(self) -> None:
-        """Lend slots to the queued loans, until one of them has to wait."""
-        while any(self._queues):
-            with self._mutex:
-                queue = self._queues.heartbeat or self._queues.urgent or self._queues.ordinary
-                loan = queue[0] if queue else None
-            if loan is None or not self._lend(loan, self._choose):
-                return
-            loan.wakeup.wake()  # Interrupts: finish later. Wake the loan before removing it.
-            with self._mutex:
-                if queue and queue[0] is loan and (loan.slot is not None or loan.is_over):
-                    del queue[0]
+        """Lend slots to the queued loans that are not riding, until one of them has to wait."""
+        for queue in self._queues:
+            for loan in list(queue):
+                if not loan.is_served() and self._choose(loan) is None:
+                    return  # Usually all slots are busy, and this saves passing over the riders.
+                if loan.is_riding():
+                    continue
+                if not self._lend(loan, self._choose):
+                    return
+                loan.wakeup.wake()  # Interrupts: finish later. Wake the loan before removing it.
+                with self._mutex:  # A loan whose handshake has failed may have joined again.
+                    if loan in queue and (loan.slot is not None or loan.is_over):
+                        del queue[loan]
 
-    def _take_slot(self, loan: Loan) -> Slot:
+    def _take_slot(self, loan: Loan) -> Slot | None:
+        """Return a slot, or None if the loan has got its reply instead."""
         is_heartbeat = loan.thread == self._heartbeat_thread
         loan.is_urgent = loan.is_urgent or is_heartbeat or self._is_closing
         if not self._is_closing:
@@ -259,15 +323,23 @@ class Pool:
             else:
                 self._wait_in(self._queues.ordinary, loan)
         self._raise_if_closed()
-        assert loan.slot is not None
-        return loan.slot
+        return loan.slot if loan.reply is None else None
 
-    def _wait_in(self, queue: deque[Loan], loan: Loan) -> None:
+    def _wait_in(self, queue: _Queue, loan: Loan) -> None:
         loan.wakeup = Wakeup()
         self._waiting[loan.thread] = loan
-        queue.append(loan)
-        self._serve()
-        while loan.slot is None and not self._is_closed:
+        try:
+            with self._mutex:
+                queue[loan] = None
+            self._serve()
+            self._wait_until_served(loan)
+        finally:
+            with self._mutex:
+                if loan in queue:
+                    del queue[loan]
+
+    def _wait_until_served(self, loan: Loan) -> None:
+        while not loan.is_served() and not self._is_closed:
             now = now_seconds()
             seconds = min(loan.until - now, CHECK_SECONDS)
             if now < loan.reserve_at:  # Most waits end here, so this skips the search for mutexes.
@@ -275,10 +347,10 @@ class Pool:
             else:
                 self._serve()
                 wait_without_mutexes(partial(loan.wakeup.wait, seconds))
-            if not loan.is_urgent:
-                seconds = max(loan.timeout_seconds, self._patience_seconds)
-                loan.until = max(loan.until, min(self.responded_at + seconds, loan.start_by))
-            if now_seconds() >= loan.until:
+            loan.until = self.deadline_in_queue(loan)
+            if now_seconds() >= loan.until and loan.reply is None:
+                if loan.carriers:
+                    raise errors.no_response(self._target)
                 why = "it has not responded to earlier requests"
                 if self.responded_at > loan.until - loan.timeout_seconds:
                     why = "all connections were busy with other requests: increase max_connections"
@@ -288,7 +360,7 @@ class Pool:
         return {slot: loan for loan in self._loans if (slot := loan.slot) and not loan.is_over}
 
     def _queued(self) -> list[Loan]:
-        return [loan for queue in self._queues for loan in queue.copy()]
+        return [loan for queue in self._queues for loan in list(queue)]
 
     def _for_each_idle(self, action: Callable[[Slot], object]) -> None:
         """Call the function with each free slot, while no other thread can take that slot."""
@@ -314,7 +386,7 @@ class Pool:
         # The heartbeat, which trims the pool, has not started if no lock was ever held.
         connection = slot.connect(self._open_connection, partial(self._trim_by, 0.0), loan.until)
         if connection is None:
-            raise errors.no_connection(self._target)
+            raise errors.no_connection(self._target, was_reached=self.responded_at > 0)
         loan.is_new = True
         return connection
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.floors import Floors
@@ -13,10 +12,12 @@ from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.connection import OWN_PATH, Connection
 from fencedlock._backends.postgresql.django import Database
 from fencedlock._backends.postgresql.errors import StatementError
+from fencedlock._backends.postgresql.group_commit import Group
 from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.keys import escaped
 from fencedlock._backends.postgresql.listener import Listening
 from fencedlock._backends.postgresql.pool import Loan, Pool
+from fencedlock._backends.postgresql.requests import Operation, Reply, Statements, as_literal
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
@@ -49,22 +50,6 @@ _COMMIT = f"SELECT fencedlock.confirm_v1()::pg_catalog.text{WITH_SESSION}"
 
 BLOCKED = "blocked"
 """The value of an operation that was rolled back, because another session had locked its name."""
-
-Statements = Callable[[int], str]
-"""Returns the SQL of a request, given its deadline in µs of server time."""
-
-
-class Reply(NamedTuple):
-    """The server's reply to a request."""
-
-    values: list[str]
-    """The value of each SELECT, without its follow-ups."""
-    asked_at: float
-    """The local time just before the request was sent."""
-    session: str
-    """Identifies the server process that has run the request. Empty without ``WITH_SESSION``."""
-    is_replayed: bool = False
-    """True if an earlier copy got no response. The server may have run it, or may still do so."""
 
 
 class Server:
@@ -168,8 +153,8 @@ class Server:
             return "; ".join([call(deadline_us) for call in calls])
 
         def isolated(deadline_us: int) -> str:
-            quoted = [call(deadline_us).replace("'", "''") for call in calls]
-            return "; ".join([f"SELECT fencedlock.isolate_v1('{each}')" for each in quoted])
+            literals = [as_literal(call(deadline_us)) for call in calls]
+            return "; ".join([f"SELECT fencedlock.isolate_v1({each})" for each in literals])
 
         try:  # first without isolation, which costs a subtransaction for each operation
             return self.ask(together, timeout_seconds, is_urgent=is_urgent, latest=latest)
@@ -197,7 +182,7 @@ class Server:
         """Send a request, which must be safe to repeat, and return the reply.
 
         Args:
-            statements: Makes the request.
+            statements: Makes the request. An :class:`Operation` may share its transaction.
             timeout_seconds: How long each attempt may take.
             attempts: How often to try if the server does not respond. A connection that breaks
                 after it has been idle does not count, because a new one will probably work.
@@ -212,15 +197,18 @@ class Server:
         began_at = now_seconds()
         is_replayed = False
         may_reconnect = True
+        operation = statements if isinstance(statements, Operation) else None
         while True:
-            loan = Loan(timeout_seconds, is_urgent=is_urgent, latest=latest, start_by=start_by)
+            loan = Loan(
+                timeout_seconds, operation, is_urgent=is_urgent, latest=latest, start_by=start_by
+            )
             connection = None
             try:
                 connection = self.pool.take(loan)
-                reply = self._execute(connection, statements, loan)
+                reply = self._reply_for(loan, connection, statements)
                 return reply._replace(is_replayed=True) if is_replayed else reply
             except BackendUnavailableError as error:
-                is_replayed = is_replayed or was_sent(error)
+                is_replayed = is_replayed or was_sent(error) or bool(loan.carriers)
                 if connection is not None and was_sent(error):
                     if not has_reason(error, "broken connection"):
                         self._hosts.demote(connection.target)
@@ -234,7 +222,7 @@ class Server:
                     record_attempt(error, sent=is_replayed, asked_at=began_at)
                     raise
             except FencedLockError as error:
-                record_attempt(error, sent=is_replayed)
+                record_attempt(error, sent=is_replayed or bool(loan.carriers))
                 raise
             finally:
                 try:
@@ -243,6 +231,19 @@ class Server:
                     loan.is_over = True
                     self.pool.give_back(loan)
                     raise
+
+    def _reply_for(
+        self, loan: Loan, connection: Connection | None, statements: Statements
+    ) -> Reply:
+        """Send a request on the connection. Without one, return the reply from a carrier."""
+        if connection is None:
+            assert loan.reply is not None
+            reply = loan.reply
+            unanswered_copies = len(loan.carriers) - 1
+        else:
+            reply = self._execute(connection, statements, loan)
+            unanswered_copies = len(loan.carriers)
+        return reply._replace(is_replayed=True) if unanswered_copies else reply
 
     def _execute(self, connection: Connection, statements: Statements, loan: Loan) -> Reply:
         """Send a request, and again after each refusal that the client can remedy."""
@@ -254,9 +255,12 @@ class Server:
             until = loan.until_on(connection)
             prefix = self._prefix
             sql = prefix + statements(self.time.server_us(until))
+            group = Group(loan)
+            sql += group.gather(self.pool, connection, self.time)
             try:
                 values = connection.query(sql, until)
             except StatementError as error:
+                group.rolled_back()
                 if error.sqlstate == errors.WRONG_ISOLATION and not prefix:
                     self._prefix = _READ_COMMITTED
                 elif error.sqlstate in errors.NOT_INSTALLED and not has_installed:
@@ -269,9 +273,10 @@ class Server:
                 else:
                     raise self._refused(error, connection) from None
                 continue
-            too_late = [value for value in values if value.startswith("late ")]
+            reply = group.committed(self._follow_up(connection, values, loan, asked_at))
+            too_late = [value for value in reply.values if value.startswith("late ")]
             if not too_late:
-                return self._follow_up(connection, values, loan, asked_at)
+                return reply
             self.time.learn_time(int(too_late[-1].split()[1]), asked_at)
             late += 1
             if late == MAX_LATE:

@@ -15,7 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Reply, Server, Statements
+from fencedlock._backends.postgresql.requests import Reply, Statements
+from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Server
 from fencedlock._core.claims import Hold
 from fencedlock._core.failures import has_reason
 from fencedlock._platform.clock import Deadline, now_seconds

@@ -220,7 +220,11 @@ DECLARE
     examined integer;
     idle_keys text[];
     highest bigint;
+    steps integer := coalesce(nullif(current_setting('fencedlock.sweep_steps', true), ''), '0');
 BEGIN
+    IF steps >= {SWEEP_STEPS_PER_COMMIT} THEN
+        RETURN NULL;
+    END IF;
     SELECT * INTO sweep FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1;
     -- A sweep is never planned for later than after one pause, unless the clock was set back.
     IF sweep.due_us - now_us BETWEEN 1 AND {SWEEP_PAUSE_US}
@@ -228,6 +232,7 @@ BEGIN
     THEN
         RETURN NULL;
     END IF;
+    PERFORM set_config('fencedlock.sweep_steps', (steps + 1)::text, true);
     DELETE FROM fencedlock.sweeps
     WHERE due_us = (
         SELECT due_us FROM fencedlock.sweeps ORDER BY due_us DESC LIMIT 1 FOR UPDATE SKIP LOCKED

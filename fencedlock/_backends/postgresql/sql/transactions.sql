@@ -33,6 +33,9 @@ BEGIN
         ignored := set_config('enable_bitmapscan', 'off', true);
         ignored := set_config('plan_cache_mode', 'force_generic_plan', true);
     END IF;
+    IF current_setting('fencedlock.riding', true) = 'on' THEN
+        patience_ms := 0;
+    END IF;
     -- All operations of a request together wait for half of its time. Its client then learns that
     -- a name is blocked, instead of concluding that the server is down.
     ignored := set_config(
@@ -54,6 +57,22 @@ BEGIN
     RETURN reply;
 EXCEPTION WHEN lock_not_available THEN
     RETURN 'blocked';
+END $$;
+
+-- Runs an operation that another caller has sent along with its own: see group_commit.py. Returns
+-- its reply, or 'skipped' if it would have to wait or has failed. It then has no effect.
+CREATE OR REPLACE FUNCTION fencedlock.ride_v1(p_key text, p_operation text) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    ignored text := set_config('fencedlock.riding', 'on', true);  -- see begin_v1
+    reply text := 'skipped';
+BEGIN
+    IF pg_try_advisory_xact_lock(fencedlock.mutex_v1(p_key)) THEN
+        EXECUTE p_operation INTO reply;
+    END IF;
+    RETURN reply;
+EXCEPTION WHEN OTHERS THEN
+    RETURN 'skipped';
 END $$;
 
 -- Makes this transaction wait for the disk, and for the server's synchronous standbys.

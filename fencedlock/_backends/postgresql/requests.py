@@ -1,0 +1,46 @@
+"""A request to PostgreSQL, and its reply."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+Statements = Callable[[int], str]
+"""Returns the SQL of a request, given its deadline in µs of server time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """A request with one statement for one name, which may take part in a group commit.
+
+    It can be used wherever :data:`Statements` can. Any thread may call ``statement``, even after
+    the operation's own caller has stopped waiting.
+    """
+
+    key: str
+    statement: Statements
+    may_notify: bool
+    """True if it may notify a waiter, and False if it may wait for the disk. It never does both."""
+
+    def __call__(self, deadline_us: int) -> str:
+        return self.statement(deadline_us)
+
+
+class Reply(NamedTuple):
+    """The server's reply to a request."""
+
+    values: list[str]
+    """The value of each SELECT, without its follow-ups."""
+    asked_at: float
+    """The local time just before the request was sent."""
+    session: str
+    """Identifies the server process that has run the request. Empty without ``WITH_SESSION``."""
+    is_replayed: bool = False
+    """True if an earlier copy got no response. The server may have run it, or may still do so."""
+
+
+def as_literal(statement: str) -> str:
+    """Return a statement as an SQL string, for a function that executes it."""
+    quoted = statement.replace("'", "''")
+    return f"'{quoted}'"
