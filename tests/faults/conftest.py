@@ -34,6 +34,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             model: bool = False,
             shared_locks: bool = False,
             slow_links: bool = False,
+            is_busy: bool = False,
         ) -> Report:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flrun")))
             target = TARGETS[kind](folder)
@@ -55,6 +56,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
                 plant=plant,
                 shared_locks=shared_locks,
                 slow_links=slow_links,
+                is_busy=is_busy,
                 idle_seconds=idle_seconds_for(seconds),
             )
             if model:

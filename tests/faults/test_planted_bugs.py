@@ -53,6 +53,7 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
             plant=name,
             shared_locks=plant.shared_locks,
             slow_links=plant.slow_links,
+            is_busy=plant.is_busy,
         )
         found |= {violation.rule for violation in report.violations}
         if found & set(plant.rules):

@@ -83,6 +83,11 @@ def main() -> int:
     )
     parser.add_argument("--crowded", action="store_true", help="limit local queues to one member")
     parser.add_argument(
+        "--busy",
+        action="store_true",
+        help="add many callers and names, and a slow disk, so that PostgreSQL shares commits",
+    )
+    parser.add_argument(
         "--slow-links",
         action="store_true",
         help="make one run with round trips of 30 to 300 ms, forced releases and any --nemeses",
@@ -101,6 +106,8 @@ def main() -> int:
     needs_links = options.slow_links or options.short_outages
     if needs_links and options.target.startswith(("sentinel", "cluster", "deployments")):
         parser.error("this option does not work with Sentinel and Cluster, which bypass the links")
+    if options.busy and not options.target.startswith(("postgresql", "pgbouncer")):
+        parser.error("--busy works only with PostgreSQL")
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
     if options.crowded:
         os.environ[crowds.VARIABLE] = "1"
@@ -120,6 +127,7 @@ def main() -> int:
                     threads=options.threads,
                     shared_locks=shared_locks,
                     slow_links=options.slow_links,
+                    is_busy=options.busy,
                     idle_seconds=options.idle_seconds or new_names.idle_seconds_for(seconds),
                 )
                 if options.model:
@@ -131,6 +139,8 @@ def main() -> int:
                     print(f"  application: {report.application.line()}", flush=True)
                 if report.slow_links is not None:
                     print(f"  slow links: {report.slow_links.line()}", flush=True)
+                if report.sharing is not None:
+                    print(f"  group commit: {report.sharing.line()}", flush=True)
                 for violation in report.violations:
                     print(f"  {violation.rule}: {violation.text}\n  in {report.folder}", flush=True)
                 if not report.violations and not options.keep:

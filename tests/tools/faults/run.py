@@ -27,7 +27,7 @@ import fencedlock
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._platform.clock import now_seconds
 from tests.support.waiting import eventually
-from tests.tools.faults import application, hosts, new_names
+from tests.tools.faults import application, busy_service, hosts, new_names
 from tests.tools.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.tools.faults.hosts import Host
 from tests.tools.faults.nemeses import SHORT_OUTAGE, Nemesis
@@ -89,6 +89,7 @@ class Report:
     """The number of checked transactions that readers have completed."""
     shared_locks: bool = False
     slow_links: Coverage | None = None
+    sharing: busy_service.Sharing | None = None
 
     def line(self) -> str:
         """Return a line about the run, for people."""
@@ -209,6 +210,7 @@ class Run:
         threads: int = 2,
         shared_locks: bool = False,
         slow_links: bool = False,
+        is_busy: bool = False,
         idle_seconds: float = new_names.MAX_IDLE_SECONDS,
     ) -> None:
         self.target = target
@@ -222,6 +224,10 @@ class Run:
         self.names: tuple[str, ...] = SHARED_LOCKS if shared_locks else LOCKS
         """The names that the contenders use all the time."""
         self.schedule = new_names.Schedule(PREFIXES if shared_locks else LOCKS, idle_seconds)
+        self.is_busy = is_busy
+        if is_busy:
+            assert isinstance(target, PostgreSQLTarget)
+            target.configure(busy_service.SERVER_SETTINGS)
         self.slow_links = slow_links
         if slow_links or SHORT_OUTAGE in nemeses:
             target.use_ample_lease(LEASE_SECONDS, SOCKET_TIMEOUT_SECONDS)
@@ -312,6 +318,7 @@ class Run:
                 plant=self.plant,
                 shared_locks=self.shared_locks,
                 slow_links=self.slow_links,
+                is_busy=self.is_busy,
                 keeps_own_locks=self.target.bounds.has_ample_lease,
                 idle_seconds=self.schedule.idle_seconds,
                 shortens_records=self.replay is None,  # It knows only the unchanged scripts.
@@ -417,6 +424,8 @@ class Run:
         doomed.kill()
         since = now_seconds() - PROBED_WINDOWS * new_names.WINDOW_SECONDS
         names = [*self.names, *self.schedule.names_from(since, PROBED_WINDOWS + 1)]
+        if self.is_busy:
+            names += busy_service.NAMES
         for slot in self.slots:
             slot.stop()
         exit_seconds = 3 * bounds.settle_seconds + 30  # a busy machine slows down Python's exit
@@ -482,6 +491,7 @@ class Run:
             folder=str(self.folder),
             shared_locks=self.shared_locks,
             slow_links=coverage(history) if self.slow_links else None,
+            sharing=busy_service.sharing(history) if self.is_busy else None,
         )
 
 

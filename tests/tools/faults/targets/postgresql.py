@@ -143,6 +143,11 @@ class PostgreSQLTarget(Target):
     def _make_server(self, folder: Path) -> PostgreSQLLockServer | PgBouncerServer:
         return PostgreSQLLockServer(folder, any_postgresql())
 
+    def configure(self, settings: dict[str, str]) -> None:
+        """Change settings of all PostgreSQL servers, before they start."""
+        for member in self.members:
+            member.direct.settings.update(settings)
+
     def stop(self) -> None:
         self.server.close()
 
