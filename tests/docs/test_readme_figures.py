@@ -34,5 +34,6 @@ def test_the_longest_waits_match_the_benchmarks() -> None:
 
 
 def test_the_rates_match_the_benchmarks() -> None:
-    cells = [cell("overview", f"Redis: {row}", "Per second, 32 processes") for row in COMPARED]
-    assert f"| Acquisitions per second, 32 processes | {' | '.join(cells)} |" in readme()
+    cells = [cell("busy-hot", f"Redis: {row}", "Turns per second") for row in COMPARED]
+    title = "Acquisitions per second, 32 processes working 1 ms inside, 0 to 5 ms outside"
+    assert f"| {title} | {' | '.join(cells)} |" in readme()
