@@ -379,6 +379,23 @@ def test_riders_repeat_their_requests_if_the_connection_breaks(fate: str, servic
     assert not any(service.client.inspect(lock.name).locked for lock in locks)
 
 
+def test_a_rider_that_can_not_reconnect_reports_that_its_request_was_sent(
+    new_service: NewService,
+) -> None:
+    """Otherwise it would not withdraw the grant that the server may have made."""
+    service = new_service()
+    carrier, rider = service.locks("carrier", "rider")
+    service.meet_first_group_with(HOLD)
+    futures = service.together(
+        partial(carrier.acquire, blocking=False), partial(rider.acquire, blocking=False)
+    )
+    service.link.wait_for(lambda: bool(service.link.held))
+    service.link.close()
+    error = futures[1].exception(60)
+    assert isinstance(error, fencedlock.BackendUnavailableError)
+    assert error.sent
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", ["timeout", "cancelled task"])
 def test_a_rider_that_gives_up_leaves_no_lock_behind(reason: str, service: Service) -> None:
