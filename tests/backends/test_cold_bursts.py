@@ -129,7 +129,7 @@ def test_a_burst_succeeds_on_a_new_client_and_after_all_connections_were_cut(
     burst(client)
     service.cut()
     burst(client)
-    assert max(overlaps, default=0) <= 4  # Threads that check the limit together may exceed it.
+    assert max(overlaps, default=0) <= 4  # Renewals and other urgent requests may exceed the limit.
 
 
 @pytest.mark.usefixtures("one_at_a_time")
@@ -165,7 +165,7 @@ def test_the_request_for_a_new_slot_map_does_not_wait_for_other_handshakes(
     client = connect(servers.cluster().url, socket_timeout=60)
     client.ping()
     topology: Topology = client._state.backend._topology  # type: ignore[attr-defined]
-    monkeypatch.setattr(handshakes.Handshakes, "has_room", lambda _: False)
+    monkeypatch.setattr(handshakes.Handshakes, "try_begin", lambda _: False)
     for node in topology.nodes_in_use():
         node.connections.close_idle()
     assert topology._ask_slots(topology._map[0].master, 30)

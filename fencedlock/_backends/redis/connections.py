@@ -9,6 +9,7 @@ handles any such failure by closing the connection, and retries if there is time
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -388,22 +389,26 @@ class Connections:
         wakeup = Wakeup()
         try:
             self._waiting[wakeup] = None
-            while not (urgent or self._may_grow()):
+            while not self._begin_handshake(urgent=urgent):
                 if not self._idle:
                     wakeup.wait(min(until - now_seconds(), POLL_SECONDS))
                 with suppress(IndexError):
                     return self._idle.pop()
                 if now_seconds() >= until:
                     raise self._no_connection_error()
-            handshake = self._handshakes.begin()
         finally:
             self._waiting.pop(wakeup, None)
+        thread = threading.get_ident()
         if is_service_thread() or until - now_seconds() < self._handshake_seconds / 2:
-            return self._open_in_background(handshake, until)
-        return self._grow(handshake, until)
+            return self._open_in_background(thread, until)
+        return self._grow(thread, until)
 
-    def _may_grow(self) -> bool:
-        return len(self._known) < MAX_CONNECTIONS and self._handshakes.has_room()
+    def _begin_handshake(self, *, urgent: bool) -> bool:
+        """Count a handshake for this thread. Return False if the thread has to wait instead."""
+        if urgent:
+            self._handshakes.begin()
+            return True
+        return len(self._known) < MAX_CONNECTIONS and self._handshakes.try_begin()
 
     def _no_connection_error(self) -> BackendUnavailableError:
         if len(self._known) < MAX_CONNECTIONS:
@@ -413,22 +418,22 @@ class Connections:
             f"{self._connector.where} are waiting for responses"
         )
 
-    def _grow(self, handshake: int, until: float) -> Wire:
-        """Open a connection for requests, and then let the next caller open one."""
+    def _grow(self, thread: int, until: float) -> Wire:
+        """Open the connection that this thread has begun, and then let the next caller open one."""
         try:
             return self._open(self._known, until)
         finally:
-            self._handshakes.end(handshake)
+            self._handshakes.end(thread)
             self._wake_waiter_or_close()
 
-    def _open_in_background(self, handshake: int, until: float) -> Wire:
+    def _open_in_background(self, thread: int, until: float) -> Wire:
         """Like :meth:`_grow`, but the handshake goes on after ``until``, and is not wasted.
 
         Unlike :meth:`_grow`, this also limits the wait for steps that have no timeout: the lookup
         of the host name, and the user's credential provider or connection class.
         """
         handshake_ends_at = now_seconds() + self._handshake_seconds
-        opening = Outcome(partial(self._grow, handshake, handshake_ends_at))
+        opening = Outcome(partial(self._grow, thread, handshake_ends_at))
         try:
             run_in_background(opening.produce, "fencedlock-connect")
             if wait_without_mutexes(partial(opening.wait, until - now_seconds())):

@@ -11,6 +11,7 @@ would then start more and more handshakes, and finish none.
 from __future__ import annotations
 
 import threading
+from itertools import takewhile
 
 from fencedlock._backends.progress import Progress
 from fencedlock._platform.clock import now_seconds
@@ -28,8 +29,6 @@ STALLED_SECONDS = 0.5
 class Handshakes:
     """The handshakes that are running, by the thread that has asked for the connection.
 
-    Threads that check the limit at the same moment may exceed it.
-
     Interrupts: reentrant. There is no mutex, because each change is one operation on a dict. An
     entry that an interrupt leaves behind stops counting like that of a stalled handshake.
     """
@@ -38,24 +37,35 @@ class Handshakes:
         self._progress = progress
         self._began_at: dict[int, float] = {}
 
-    def has_room(self) -> bool:
-        """Return True if the calling thread may begin a handshake.
+    def begin(self) -> None:
+        """Count a handshake for the calling thread, whatever the limit.
 
-        Its own handshake does not count, because the thread has either given up on that handshake,
-        or is running a signal handler or a finalizer in the middle of it.
+        This replaces an earlier handshake of the thread. The thread has either given up on that
+        handshake, or is running a signal handler or a finalizer in the middle of it.
         """
-        others = self._began_at.copy()
-        others.pop(threading.get_ident(), None)
+        thread = threading.get_ident()
+        self.end(thread)
+        self._began_at[thread] = now_seconds()
+
+    def try_begin(self) -> bool:
+        """Like :meth:`begin`, but return False if there is no room for another handshake."""
+        thread = threading.get_ident()
+        if not self._has_room_for(thread):
+            return False
+        # Without the GIL, a whole burst can pass that check at once. The first to be counted wins.
+        self.begin()
+        if self._has_room_for(thread):
+            return True
+        self.end(thread)
+        return False
+
+    def _has_room_for(self, thread: int) -> bool:
+        """Return True if the handshakes that were counted before this thread's leave room."""
         since = now_seconds() - STALLED_SECONDS
-        running = [began_at for began_at in others.values() if began_at > since]
+        earlier = takewhile(lambda entry: entry[0] != thread, self._began_at.copy().items())
+        running = [began_at for _, began_at in earlier if began_at > since]
         return len(running) * ROUND_TRIP_SECONDS <= (self._progress.round_trip_seconds or 0.0)
 
-    def begin(self) -> int:
-        """Count a handshake for the calling thread. Return the argument for :meth:`end`."""
-        thread = threading.get_ident()
-        self._began_at[thread] = now_seconds()
-        return thread
-
     def end(self, thread: int) -> None:
-        """Stop counting a handshake. Any thread may call this."""
+        """Stop counting the handshake of this thread. Any thread may call this."""
         self._began_at.pop(thread, None)
