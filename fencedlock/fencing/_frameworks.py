@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing._drivers.base import Gives, Statement, Steps
+from fencedlock.fencing._drivers.base import Gives, Statement, Steps, StepsTo
+from fencedlock.fencing._pruning import PAGE_ROWS, Page
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sql import SQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
+
+TIME_ZONE_MARGIN = timedelta(hours=26)
+"""How far apart two local times can be. A time without a zone may come from any session's zone."""
 
 
 class FrameworkFence:
@@ -49,6 +54,8 @@ class PortableFence(SQLFence):
     database.
     """
 
+    _now: ClassVar[str] = "CURRENT_TIMESTAMP"
+
     def __init__(self, table: str, quoted: Callable[[str], str]) -> None:
         self._framework_quote = quoted
         super().__init__(table)
@@ -61,10 +68,12 @@ class PortableFence(SQLFence):
 
     def _check_steps(self, token: FencingToken, resource: str) -> Steps:
         values = {"resource": resource, "token": int(token), "lock": token.lock}
-        columns = tuple(self._quoted(name) for name in ("resource", "token", "lock_name"))
-        key, number, lock = columns
+        columns = tuple(map(self._quoted, ("resource", "token", "lock_name", "raised_at")))
+        key, number, lock, time = columns
         update = Statement(
-            f"UPDATE {self._table} SET {number} = :token, {lock} = :lock WHERE {key} = :resource "
+            f"UPDATE {self._table} SET "
+            f"{time} = CASE WHEN {number} < :token THEN {self._now} ELSE {time} END, "
+            f"{number} = :token, {lock} = :lock WHERE {key} = :resource "
             f"AND {number} <= :token AND ({lock} IS NULL OR {lock} = :lock)",
             values,
             Gives.COUNT,
@@ -74,7 +83,8 @@ class PortableFence(SQLFence):
         # There is no row to lock before the first INSERT. Two transactions would deadlock if each
         # ran a SELECT FOR UPDATE that finds nothing, followed by an INSERT.
         insert = Statement(
-            f"INSERT INTO {self._table} ({', '.join(columns)}) VALUES (:resource, :token, :lock)",
+            f"INSERT INTO {self._table} ({', '.join(columns)}) "
+            f"VALUES (:resource, :token, :lock, {self._now})",
             values,
             Gives.INSERTED,
         )
@@ -105,6 +115,44 @@ class PortableFence(SQLFence):
             Gives.COUNT,
         )
 
+    def _page_steps(self, after: str) -> StepsTo[tuple[Any, int]]:
+        key = self._quoted("resource")
+        last, size = yield Statement(
+            f"SELECT MAX({key}), COUNT(*) FROM (SELECT {key}, ROW_NUMBER() OVER (ORDER BY {key}) "
+            f"AS place FROM {self._table} WHERE {self._is_after(after)}) numbered "
+            f"WHERE place <= {PAGE_ROWS}",
+            {"after": after},
+            Gives.ROW,
+        )
+        return last, int(size)
+
+    def _delete_steps(self, page: Page, age_seconds: float) -> StepsTo[int]:
+        # Databases differ in their arithmetic of times, and in whether a SELECT needs a table.
+        _, now = yield Statement(
+            f"SELECT COUNT(*), {self._now} FROM {self._table} WHERE 1 = 0", {}, Gives.ROW
+        )
+        deleted = yield Statement(
+            f"DELETE FROM {self._table} WHERE {self._is_after(page.after)} "
+            f"AND {self._quoted('resource')} <= :last AND {self._quoted('raised_at')} < :cutoff",
+            {**page._asdict(), "cutoff": _cutoff(now, age_seconds)},
+            Gives.COUNT,
+        )
+        return int(deleted)
+
+    def _is_after(self, after: str) -> str:
+        """Return the lower bound of a page. Oracle treats an empty string as NULL."""
+        return f"{self._quoted('resource')} > :after" if after else "1 = 1"
+
     # The error codes of these databases are not known.
     def _code_of(self, error: Exception) -> Any:  # noqa: ARG002
         return None
+
+
+def _cutoff(now: datetime | str, age_seconds: float) -> datetime | str:
+    """Return the time before which a row is old, in the form in which the driver has given now."""
+    if isinstance(now, str):
+        return str(_cutoff(datetime.fromisoformat(now), age_seconds))
+    age = timedelta(seconds=age_seconds)
+    if now.tzinfo is None:
+        return now - age - TIME_ZONE_MARGIN
+    return now.astimezone(UTC) - age

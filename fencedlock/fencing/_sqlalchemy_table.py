@@ -9,7 +9,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import VARBINARY, BigInteger, Column, Integer, MetaData, String, Table, Text
+from sqlalchemy import (
+    VARBINARY,
+    BigInteger,
+    Column,
+    DateTime,
+    Integer,
+    MetaData,
+    String,
+    Table,
+    Text,
+)
+from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.types import TypeEngine
 
@@ -33,6 +44,7 @@ def fence_table(name: str, metadata: MetaData) -> Table:
         # A STRICT table of SQLite has no BIGINT, and its INTEGER has 64 bits.
         Column("token", BigInteger().with_variant(Integer(), "sqlite"), nullable=False),
         Column("lock_name", _name_type(postgresql_collation=None)),
+        Column("raised_at", _time_type()),
     ]
     existing = metadata.tables.get(name)
     if existing is None:
@@ -50,6 +62,14 @@ def _name_type(postgresql_collation: str | None) -> TypeEngine[str]:
         String(MAX_PORTABLE_CHARACTERS)
         .with_variant(Text(collation=postgresql_collation), "postgresql")
         .with_variant(VARBINARY(MAX_RESOURCE_BYTES), "mysql", "mariadb")
+        .with_variant(Text(), "sqlite")
+    )
+
+
+def _time_type() -> TypeEngine[Any]:
+    return (
+        DateTime(timezone=True)
+        .with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
         .with_variant(Text(), "sqlite")
     )
 

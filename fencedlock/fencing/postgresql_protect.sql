@@ -12,12 +12,15 @@ BEGIN
     PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
     -- Several processes may do this at once, for example when a service starts.
     PERFORM pg_advisory_xact_lock(hashtext('fencedlock'));
-    -- In a new database, a migration runs before any client has created the schema of the locks.
-    IF fence_table = '' AND to_regnamespace('fencedlock') IS NULL THEN
-        CREATE SCHEMA fencedlock;
+    -- The function belongs in the schema that has the fence's table, or is going to get it. Without
+    -- such a table, it belongs with the protected table, so that a copy of that schema gets both.
+    IF fence_table = '' THEN
+        schemas := ARRAY(
+            SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+            WHERE pg_class.oid = root
+        );
     END IF;
-    -- The function belongs in the schema that has the fence's table, or is going to get it.
-    schemas := ARRAY(SELECT name FROM unnest(schemas) AS name WHERE NOT starts_with(name, 'pg_temp'));
+    schemas := ARRAY(SELECT name FROM unnest(schemas) AS name WHERE fence_table = '' OR NOT starts_with(name, 'pg_temp'));
     with_fence_table := ARRAY(
         SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
         WHERE relname = CAST(fence_table AS name) AND nspname = ANY (schemas)

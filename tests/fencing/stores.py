@@ -74,6 +74,9 @@ class Store(ABC):
     def check(self, token: FencingToken) -> None: ...
 
     @abstractmethod
+    def prune(self, **options: Any) -> int: ...
+
+    @abstractmethod
     def run(self, sql: str) -> list[Any]: ...
 
     def read(self) -> int:
@@ -133,6 +136,10 @@ class DBAPIStore(Store):
     def check(self, token: FencingToken) -> None:
         self.fence.check(self.connection, token)
 
+    def prune(self, **options: Any) -> int:
+        deleted: int = self.fence.prune(self.connection, **options)
+        return deleted
+
     def run(self, sql: str) -> list[Any]:
         cursor = self.connection.cursor()
         cursor.execute(sql)
@@ -174,6 +181,10 @@ class AsyncStore(Store):
 
     def check(self, token: FencingToken) -> None:
         self.wait(self.fence.check(self.connection, token))
+
+    def prune(self, **options: Any) -> int:
+        deleted: int = self.wait(self.fence.prune(self.connection, **options))
+        return deleted
 
     def commit(self) -> None:
         self.wait(self.connection.commit())
@@ -373,6 +384,10 @@ class SQLAlchemy(Store):
     def check(self, token: FencingToken) -> None:
         self.fence.check(self.session, token)
 
+    def prune(self, **options: Any) -> int:
+        deleted: int = self.fence.prune(self.session, **options)
+        return deleted
+
     def run(self, sql: str) -> list[Any]:
         from sqlalchemy import text
 
@@ -475,6 +490,10 @@ class Django(Store):
 
     def check(self, token: FencingToken) -> None:
         self.fence.check(self.alias, token)
+
+    def prune(self, **options: Any) -> int:
+        deleted: int = self.fence.prune(self.alias, **options)
+        return deleted
 
     def run(self, sql: str) -> list[Any]:
         from django.db import connections

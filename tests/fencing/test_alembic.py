@@ -8,7 +8,12 @@ from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
-from alembic.autogenerate import compare_metadata, produce_migrations, render_python_code
+from alembic.autogenerate import (
+    compare_metadata,
+    produce_migrations,
+    render_op_text,
+)
+from alembic.autogenerate.api import AutogenContext
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy import Column, Connection, Integer, MetaData, Table, text
@@ -51,12 +56,14 @@ def changes(db: Connection, metadata: MetaData, **options: Any) -> list[str]:
 
 
 def migrate(db: Connection, metadata: MetaData, **options: Any) -> None:
-    """Generate a migration, and run its text with only the names that every migration imports."""
+    """Generate a migration, and run its text with only the imports that Alembic writes."""
     context = context_of(db, **options)
     operations = produce_migrations(context, metadata).upgrade_ops
     assert operations is not None
-    code = render_python_code(operations, migration_context=context)
-    exec(f"if True:\n    {code}", {"sa": sa, "op": Operations(context)})
+    prefixes = {"sqlalchemy_module_prefix": "sa.", "alembic_module_prefix": "op."}
+    rendering = AutogenContext(context, opts={**prefixes, "user_module_prefix": None})
+    statements = [render_op_text(rendering, operation) for operation in operations.ops]
+    exec("\n".join([*rendering.imports, *statements]), {"sa": sa, "op": Operations(context)})
     db.commit()
 
 

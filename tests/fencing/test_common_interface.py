@@ -34,3 +34,4 @@ def test_every_fence_has_the_same_check_signature(module: str) -> None:
         assert inspect.signature(fence).parameters["table"].default == "fences"
         assert callable(fence.create)
         assert callable(fence.ddl)
+        assert callable(fence.prune)

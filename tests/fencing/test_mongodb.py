@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from typing import Any
 
 import pymongo
@@ -83,3 +84,50 @@ def test_check_and_update_work_with_an_async_client(things: Any) -> None:
                 await fence.update(OLD, OLD.lock)
 
     asyncio.run(main())
+
+
+def check(fence: MongoFence, things: Any, token: FencingToken) -> None:
+    with things.database.client.start_session() as session:
+        session.with_transaction(lambda _: fence.check(session, token))
+
+
+def age_all(things: Any) -> None:
+    long_ago = datetime(2020, 1, 1, tzinfo=UTC)
+    things.update_many({"fence.raised_at": {"$exists": 1}}, {"$set": {"fence.raised_at": long_ago}})
+
+
+def test_prune_deletes_only_the_old_documents_of_checks(things: Any) -> None:
+    fence = MongoFence(things)
+    for name in ("old", "leader", "raised", "with data", "updated"):
+        check(fence, things, FencingToken(name, 5))
+    age_all(things)
+    check(fence, things, FencingToken("leader", 5))
+    check(fence, things, FencingToken("raised", 6))
+    check(fence, things, FencingToken("new", 6))
+    things.update_one({"_id": "with data"}, {"$set": {"balance": 1}})
+    fence.update(FencingToken("updated", 5), "updated")
+    things.insert_one({"_id": "not ours", "fence": "wooden"})
+    for age in (0, -1, None):
+        with pytest.raises(ConfigurationError, match="older_than"):
+            fence.prune(older_than=age)  # type: ignore[arg-type]
+    with things.database.client.start_session() as session:
+        with session.start_transaction(), pytest.raises(ConfigurationError, match="open transa"):
+            fence.prune(session, older_than=3600)
+        assert fence.prune(session, older_than=3600) == 2
+    assert set(things.distinct("_id")) == {"raised", "new", "with data", "updated", "not ours"}
+    with pytest.raises(StaleTokenError):
+        check(fence, things, FencingToken("raised", 5))
+    check(fence, things, FencingToken("leader", 5))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_prune_goes_through_many_documents(is_async: bool, things: Any) -> None:
+    things.insert_many([{"_id": str(n), "fence": {"raised_at": 0}} for n in range(1234)])
+    age_all(things)
+
+    async def prune() -> Any:
+        async with pymongo.AsyncMongoClient[Any](*things.database.client.address) as client:
+            return await MongoFence(client[things.database.name].things).prune(older_than=60)
+
+    assert (asyncio.run(prune()) if is_async else MongoFence(things).prune(older_than=60)) == 1234
+    assert things.find_one() is None

@@ -25,6 +25,8 @@ class PyMySQLDriver(ConfirmingDriver):
     def execute(self, sql: str, parameters: Any, gives: Gives) -> Any:
         with self.cursor() as cursor:
             cursor.execute(sql, parameters)
+            if gives is Gives.ROWS:
+                return cursor.fetchall()
             return cursor.fetchone() if gives is Gives.ROW else None
 
     def cursor(self) -> Any:
@@ -39,6 +41,9 @@ class MySQLClientDriver(PyMySQLDriver):
 
     def in_transaction(self) -> bool | None:
         return None if self.is_autocommit() else True
+
+    def has_open_transaction(self) -> bool:
+        return False
 
     def cursor(self) -> Any:
         from MySQLdb.cursors import Cursor

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from django.db import models
@@ -54,6 +55,9 @@ class FenceRow(models.Model):
     resource: ExactTextField = ExactTextField(max_length=MAX_RESOURCE_BYTES, primary_key=True)
     token_number: models.BigIntegerField[int, int] = models.BigIntegerField(db_column="token")
     lock_name: ExactTextField = ExactTextField(max_length=MAX_RESOURCE_BYTES, null=True)
+    raised_at: models.DateTimeField[datetime | None, datetime | None] = models.DateTimeField(
+        null=True
+    )
 
     class Meta:
         """The model has no table of its own."""

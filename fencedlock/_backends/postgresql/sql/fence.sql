@@ -12,6 +12,18 @@ BEGIN
     END IF;
 END $$;
 
+-- Raises insufficient_privilege if the caller can see no row of the table. Every token would
+-- otherwise look stale.
+CREATE OR REPLACE FUNCTION fencedlock.refuse_hidden_v1(p_table regclass) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    PERFORM FROM pg_policy WHERE polrelid = p_table;
+    IF NOT FOUND AND row_security_active(p_table) THEN
+        RAISE 'row-level security hides the rows of table %', p_table
+        USING ERRCODE = 'insufficient_privilege';
+    END IF;
+END $$;
+
 -- Returns the row of a lock as the caller's snapshot shows it. Raises serialization_failure if the
 -- lock has been granted since that snapshot. Keeps no lock on the row or on the table: otherwise a
 -- VACUUM FULL would wait for the caller's transaction, and all renewals for the VACUUM FULL.
@@ -100,6 +112,7 @@ BEGIN
     l := fencedlock.load_for_check_v1(p_key);
     is_held := l.claim NOT IN ('kept', 'lost') AND l.until_us > fencedlock.seen_us_v1();
     IF (is_held AND l.token = p_token) IS NOT TRUE THEN
+        PERFORM fencedlock.refuse_hidden_v1('fencedlock.locks');
         RAISE 'token % does not hold the lock %', p_token, p_key
         USING ERRCODE = 'FL001',
             DETAIL = CASE WHEN is_held THEN 'held ' ELSE 'free ' END || coalesce(l.token, 0);
@@ -119,6 +132,7 @@ BEGIN
     PERFORM pg_advisory_xact_lock_shared(fencedlock.token_gate_v1(p_key, p_token));
     h := fencedlock.load_hold_for_check_v1(p_key, p_token, fencedlock.seen_us_v1());
     IF (h.slots && wanted OR h.slots = wanted) IS NOT TRUE THEN
+        PERFORM fencedlock.refuse_hidden_v1('fencedlock.holders');
         RAISE 'token % does not hold the lock %', p_token, p_key
         USING ERRCODE = 'FL001', DETAIL = coalesce(
             (SELECT 'held ' || max(token) FROM fencedlock.holders

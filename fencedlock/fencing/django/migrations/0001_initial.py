@@ -21,6 +21,7 @@ class Migration(migrations.Migration):
                 ("resource", ExactTextField(max_length=2600, primary_key=True, serialize=False)),
                 ("token_number", models.BigIntegerField(db_column="token")),
                 ("lock_name", ExactTextField(max_length=2600, null=True)),
+                ("raised_at", models.DateTimeField(null=True)),
             ],
             options={"db_table": "fences", "verbose_name": "fence"},
         ),
