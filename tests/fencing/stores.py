@@ -338,6 +338,11 @@ def sqlalchemy_url(kind: str, database: Database, driver: str) -> Any:
     if kind == "sqlite":
         return URL.create(f"sqlite+{driver}", database=database["path"])
     if kind == "mysql":
+        if driver == "mariadbconnector":
+            pytest.importorskip(
+                "mariadb",
+                reason="mariadb is not installed: it needs MariaDB's headers and a compiler",
+            )
         return URL.create(
             f"mysql+{driver}",
             database["user"],
@@ -345,11 +350,11 @@ def sqlalchemy_url(kind: str, database: Database, driver: str) -> Any:
             query={"unix_socket": database["unix_socket"]},
         )
     pytest.importorskip(driver, exc_type=ImportError)
+    query = {"host": database["host"]}
+    if driver == "pg8000":
+        query = {"unix_sock": f"{database['host']}/.s.PGSQL.5432"}
     return URL.create(
-        f"postgresql+{driver}",
-        database["user"],
-        database=database["dbname"],
-        query={"host": database["host"]},
+        f"postgresql+{driver}", database["user"], database=database["dbname"], query=query
     )
 
 
@@ -589,8 +594,10 @@ STORES: dict[str, type[Store]] = {
         for suffix, store in _kinds(
             SQLAlchemy,
             postgresql=("postgresql", "psycopg"),
+            pg8000=("postgresql", "pg8000"),
             sqlite=("sqlite", "pysqlite"),
             mysql=("mysql", "pymysql"),
+            mariadb=("mysql", "mariadbconnector"),
         ).items()
     },
     **{

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
-from tests.fencing.stores import STORES, Store
+from tests.fencing.stores import STORES, Store, stores_of
 
 LOCK = "accounts/a"
 
@@ -114,6 +114,27 @@ def test_the_error_for_a_missing_fence_table_says_how_to_create_it(store: Store)
     store.begin()
     with pytest.raises(
         ConfigurationError, match=r"no table 'fences' in this database.*(create\(\)|run migrate)"
+    ):
+        store.check(token(1))
+    store.rollback()
+
+
+@pytest.mark.parametrize("store", stores_of("postgresql", "mysql"), indirect=True)
+def test_a_check_in_a_read_only_transaction_is_rejected(store: Store) -> None:
+    store.begin()
+    verb = "START" if store.database_kind == "mysql" else "SET"
+    store.run(f"{verb} TRANSACTION READ ONLY")
+    with pytest.raises(ConfigurationError, match="read-only transaction"):
+        store.check(token(1))
+    store.rollback()
+
+
+@pytest.mark.parametrize("store", stores_of("postgresql"), indirect=True)
+def test_the_error_for_a_missing_privilege_quotes_the_server(store: Store) -> None:
+    store.begin()
+    store.run("SET LOCAL ROLE pg_monitor")
+    with pytest.raises(
+        ConfigurationError, match=r"'fences': permission denied for table fences\. If the user"
     ):
         store.check(token(1))
     store.rollback()
