@@ -39,7 +39,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import Event, Mutex, is_owned, make_mutex, raise_if_handlers
 from fencedlock._platform.process import reset_if_forked
-from fencedlock._platform.proxies import is_from
+from fencedlock._platform.proxies import class_of, is_from
 from fencedlock._platform.threads import MainThreadProxy
 from fencedlock._platform.waits import acquire_within, is_main_thread
 from fencedlock.errors import BackendError, BackendMisconfiguredError, BackendUnavailableError
@@ -851,8 +851,12 @@ class Connections:
 
 
 def is_ready_client(target: object) -> bool:
-    """Return True for a client of the etcd3 package, without importing that package."""
-    return is_from(target, "etcd3") and hasattr(target, "channel")
+    """Return True for a blocking client of the etcd3 package, without importing that package.
+
+    A fork of the package also has an asyncio client, whose channel works only in its event loop.
+    """
+    is_blocking = not hasattr(class_of(target), "__aenter__")
+    return is_from(target, "etcd3") and is_blocking and hasattr(target, "channel")
 
 
 def endpoint_of(client: object) -> str:

@@ -13,6 +13,7 @@ import weakref
 import pytest
 
 import fencedlock
+from fencedlock.fencing.etcd import EtcdFence
 from tests.backends.etcd.ready import ready_client
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -54,6 +55,25 @@ def test_an_etcd3_client_behind_a_proxy_is_recognized(
     etcd = ready_client(backend)
     with fencedlock.Lock(name, client=connect(weakref.proxy(etcd))):
         assert fencedlock.Lock(name, client=connect(backend.url)).locked()
+
+
+class AsyncEtcd3Client:
+    """Stands for the client of python-etcd3-async, which can't be installed beside etcd3."""
+
+    __module__ = "etcd3.async_single_client"
+
+    @property
+    def channel(self) -> object:
+        raise RuntimeError("There is no current event loop in thread 'fencedlock-grpc'.")
+
+    async def __aenter__(self) -> None: ...
+
+
+def test_an_asyncio_client_is_rejected_at_once() -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match="a URL or a synchronous client"):
+        fencedlock.connect(AsyncEtcd3Client())
+    with pytest.raises(fencedlock.ConfigurationError, match="EtcdFence needs a client from"):
+        EtcdFence(AsyncEtcd3Client())
 
 
 def test_channel_metadata_and_timeout_are_read_on_every_call(
