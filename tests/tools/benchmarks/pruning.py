@@ -57,7 +57,7 @@ store.create()
 number = 0
 for line in sys.stdin:
     seconds = 0.0
-    for _ in range(200):
+    for _ in range(10):
         number += 1
         token = FencingToken(f"orders/{{number if line == 'new' + chr(10) else 0}}", number)
         store.begin()
@@ -65,7 +65,7 @@ for line in sys.stdin:
         store.check(token)
         seconds += time.perf_counter() - began_at
         store.commit()
-    print(seconds / 200, flush=True)
+    print(seconds / 10, flush=True)
 """
 """Runs in the folder of a checkout. For each line of input, it times a block of checks."""
 
@@ -107,7 +107,7 @@ def compare_checks(kind: str, source: Iterator[Database], other: Path, table: Ta
         ]
         for names in ("new", "reused"):
             times: list[list[float]] = [[], []]
-            for number in range(40):
+            for number in range(400):
                 for side in (number % 2, 1 - number % 2):
                     timer: Any = timers[side]
                     print(names, file=timer.stdin, flush=True)
