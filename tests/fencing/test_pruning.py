@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
-from fencedlock.fencing._drivers.base import Ending
+from fencedlock.fencing._drivers.base import Ending, Pause
 from fencedlock.fencing._pruning import PAGE_ROWS
 from fencedlock.fencing._runner import StepRunner
 from fencedlock.fencing.postgresql import PostgreSQLFence
@@ -247,6 +247,47 @@ def test_a_batch_that_is_interrupted_is_rolled_back(
     assert store.prune(older_than=DAY) == (0 if store.database_kind == "sqlite" else 7)
 
 
+def test_an_interrupt_just_after_begin_leaves_no_transaction_open(
+    open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The application's later statements would never be committed."""
+    store: Any = open_store("asyncpg")
+    perform = StepRunner._perform
+
+    async def cancel(runner: StepRunner, driver: Any, step: Any) -> Any:
+        result = await perform(runner, driver, step)
+        if getattr(step, "sql", "").startswith("BEGIN"):
+            raise TimeoutError
+        return result
+
+    monkeypatch.setattr(StepRunner, "_perform", cancel)
+    with pytest.raises(TimeoutError):
+        store.prune(older_than=DAY)
+    assert not store.connection.is_in_transaction()
+
+
+@pytest.mark.parametrize("name", stores_of("sqlite"))
+def test_sqlite_is_left_unlocked_between_batches(
+    name: str, open_store: OpenStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SQLite's writers poll, and would time out if one batch followed the other at once."""
+    store = open_store(name)
+    add_old_rows(store, 2 * PAGE_ROWS + 1)
+    perform = StepRunner._perform
+    pauses = []
+
+    def write_in_each_pause(runner: StepRunner, driver: Any, step: Any) -> Any:
+        if isinstance(step, Pause):
+            pauses.append(step.seconds)
+            with closing(sqlite3.connect(store.database["path"], timeout=0)) as writer, writer:
+                writer.execute(ADD)
+        return perform(runner, driver, step)
+
+    monkeypatch.setattr(StepRunner, "_perform", write_in_each_pause)
+    assert store.prune(older_than=DAY) == 2 * PAGE_ROWS + 1
+    assert [seconds > 0 for seconds in pauses] == [True, True]
+
+
 KILLED = """
 import os, signal
 from fencedlock.fencing._runner import StepRunner
@@ -309,12 +350,15 @@ def test_a_missing_or_invalid_age_deletes_nothing(name: str, open_store: OpenSto
     assert count(store) == 1
 
 
-def test_a_mysql_connection_needs_no_default_database(open_store: OpenStore) -> None:
+def test_a_mysql_connection_may_have_safe_updates_and_no_default_database(
+    open_store: OpenStore,
+) -> None:
     store = open_store("pymysql")
     add_old_rows(store, 3)
     address = store.database.copy()
     fence = type(store.fence)(f"{address.pop('database')}.fences")
     other: Any = open_store("pymysql", address)
+    run(other, "SET sql_safe_updates = 1")
     assert fence.prune(other.connection, older_than=DAY) == 3
 
 
