@@ -115,16 +115,13 @@ class PortableFence(SQLFence):
             Gives.COUNT,
         )
 
-    def _page_steps(self, after: str) -> StepsTo[tuple[Any, int]]:
+    def _page_sql(self, after: str) -> str:
         key = self._quoted("resource")
-        last, size = yield Statement(
+        return (
             f"SELECT MAX({key}), COUNT(*) FROM (SELECT {key}, ROW_NUMBER() OVER (ORDER BY {key}) "
             f"AS place FROM {self._table} WHERE {self._is_after(after)}) numbered "
-            f"WHERE place <= {PAGE_ROWS}",
-            {"after": after},
-            Gives.ROW,
+            f"WHERE place <= {PAGE_ROWS}"
         )
-        return last, int(size)
 
     def _delete_steps(self, page: Page, age_seconds: float) -> StepsTo[int]:
         # Databases differ in their arithmetic of times, and in whether a SELECT needs a table.
