@@ -9,12 +9,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from fencedlock._backends.contact import Contact
-from fencedlock._backends.etcd.connections import (
-    Connections,
-    ReadyConnections,
-    endpoint_of,
-    is_ready_client,
-)
+from fencedlock._backends.etcd.backend import EtcdBackend
+from fencedlock._backends.etcd.connections import Connections, ReadyConnections
 from fencedlock._backends.etcd.settings import Settings
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
@@ -40,28 +36,15 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
     return _factory(partial(Connections, own, Contact()), settings)
 
 
-def accepts(client: object) -> bool:
-    """Return True if :func:`from_client` can use this object."""
-    return is_ready_client(client)
-
-
 def from_client(client: object, settings: BackendSettings) -> BackendFactory:
     """Like :func:`from_url`, for a client of the package etcd3."""
     settings.refuse_quarantine()
     return _factory(partial(ReadyConnections, client, os.getpid(), Contact()), settings)
 
 
-def place_of(client: object) -> str:
-    """Return the address of a client of the package etcd3."""
-    return endpoint_of(client)
-
-
 def _factory(connect: Callable[[], Connections], settings: BackendSettings) -> BackendFactory:
     settings.refuse_token_memory("etcd")
     settings.refuse_replicas("etcd")
-    # Not at the top, because accepts() is also called for the clients of other backends.
-    from fencedlock._backends.etcd.backend import EtcdBackend
-
     return lambda client_id: EtcdBackend(connect(), settings, client_id)
 
 

@@ -14,14 +14,14 @@ class Database(NamedTuple):
     """Where one alias of ``DATABASES`` led at some moment."""
 
     alias: str
-    place: str
+    location: str
     has_test_name: bool
 
 
 class Databases(NamedTuple):
     """What ``django://`` stands for in one process. A test run changes that only in its memory."""
 
-    places: dict[str, str]
+    locations: dict[str, str]
     """The server and the name of the database, by alias."""
     are_for_tests: bool
 
@@ -35,8 +35,8 @@ def own_databases() -> Databases | None:
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
         return None
-    places = {alias: _place(database) for alias, database in settings.DATABASES.items()}
-    return Databases(places, are_tests_running())
+    locations = {alias: _location(database) for alias, database in settings.DATABASES.items()}
+    return Databases(locations, are_tests_running())
 
 
 def databases_for_workers() -> Databases | None:
@@ -60,7 +60,7 @@ def _required_databases() -> Databases | None:
     return None if runs_django_tests() else _parent  # Django gives each test process its own.
 
 
-def _place(database: Mapping[str, Any]) -> str:
+def _location(database: Mapping[str, Any]) -> str:
     """Describe where an entry of ``DATABASES`` leads, without its credentials."""
     options = database.get("OPTIONS") or {}
     parts = {name: database.get(name) for name in ("NAME", "HOST", "PORT")}
@@ -81,7 +81,7 @@ def require_django() -> None:
 def current_database(alias: str) -> Database:
     """Return where an alias leads now, or raise ConfigurationError if that is not to PostgreSQL."""
     database = _connection(alias).settings_dict
-    return Database(alias, _place(database), _has_test_name(database))
+    return Database(alias, _location(database), _has_test_name(database))
 
 
 def connection_parameters(alias: str, keywords: Collection[str]) -> dict[str, str]:
@@ -134,11 +134,11 @@ def _connection(alias: str) -> Any:
 
 def _refuse_other_database_in_worker(alias: str, database: dict[str, Any]) -> None:
     parent = _required_databases()
-    place = _place(database)
-    if parent is not None and parent.places.get(alias, place) != place:
+    location = _location(database)
+    if parent is not None and parent.locations.get(alias, location) != location:
         raise ConfigurationError(
             f"this worker would not share locks with its parent, because its database {alias!r} is "
-            f"{place!r} instead of {parent.places[alias]!r}: in the pool's initializer, set "
+            f"{location!r} instead of {parent.locations[alias]!r}: in the pool's initializer, set "
             f"django.db.connections[{alias!r}].settings_dict to the values of the parent, or use "
             "the start method 'fork'"
         )

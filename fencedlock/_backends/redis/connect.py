@@ -63,17 +63,18 @@ def from_client(client: RedisClient, settings: BackendSettings) -> BackendFactor
     return _single(client, settings)
 
 
-def place_of(client: RedisClient) -> str:
+def location_of(client: RedisClient) -> str:
     """Return the servers and the database of a client object, in any process the same text."""
     if isinstance(client, (list, tuple)):
-        return ",".join(sorted(map(place_of, client)))
+        return ",".join(sorted(map(location_of, client)))
     if is_cluster_client(client):
         endpoints = nodes_of_client(client).endpoints
         return ",".join(sorted([f"{host}:{port}" for host, port in endpoints]))
     if is_sentinel_client(client):  # redis-py reorders the sentinels as it uses them.
         pool = client.connection_pool
         database = pool.connection_kwargs.get("db") or 0
-        return f"{pool.service_name}/{database} via {place_of(pool.sentinel_manager.sentinels)}"
+        sentinels = location_of(pool.sentinel_manager.sentinels)
+        return f"{pool.service_name}/{database} via {sentinels}"
     return Connector(client).where
 
 
