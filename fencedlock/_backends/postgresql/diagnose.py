@@ -6,14 +6,6 @@ from fencedlock._backends.postgresql.server import Server
 from fencedlock._core.diagnosis import Diagnosis
 from fencedlock.errors import BackendError, BackendUnavailableError
 
-_OWN_POOL = (
-    "give the locks a role of their own, so that the pooler keeps a separate pool for them. "
-    "Otherwise long transactions can occupy all sessions, and leases expire"
-)
-_NO_FAILOVER = (
-    "set failover_on_backend_shutdown = off. Otherwise Pgpool-II marks the primary as down when "
-    "fencedlock terminates a frozen transaction"
-)
 _SHARES_ROLE = (
     "SELECT count(*) > 0 FROM pg_stat_activity AS own JOIN pg_stat_activity AS other "
     "USING (datid, usesysid, backend_type) WHERE own.pid = pg_backend_pid() "
@@ -59,7 +51,11 @@ class PostgreSQLDiagnosis(Diagnosis):
                 "role that uses the locks"
             )
         if self._server.is_behind_proxy and self._value(_SHARES_ROLE) == "t":
-            risks.append(f"another program uses the same role through the pooler: {_OWN_POOL}")
+            risks.append(
+                "another program uses the same role through the pooler: give the locks a role of "
+                "their own, so that the pooler keeps a separate pool for them. Otherwise long "
+                "transactions can occupy all sessions, and leases expire"
+            )
         if has_standbys and not is_synchronous:
             risks.append(
                 "replication is asynchronous, so a failover can lose grants: set "
@@ -70,7 +66,11 @@ class PostgreSQLDiagnosis(Diagnosis):
     def _pgpool_risks(self) -> list[str]:
         risks = []
         if self._pgpool_setting("failover_on_backend_shutdown") == "on":
-            risks.append(f"in the configuration of Pgpool-II, {_NO_FAILOVER}")
+            risks.append(
+                "in the configuration of Pgpool-II, set failover_on_backend_shutdown = off. "
+                "Otherwise Pgpool-II marks the primary as down when fencedlock terminates a frozen "
+                "transaction"
+            )
         if self._pgpool_setting("load_balance_mode") != "on":
             return risks
         if self._pgpool_setting("allow_sql_comments") == "on":

@@ -48,7 +48,7 @@ from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import innermost_module, raised_by_handler
-from fencedlock._platform.proxies import class_of, is_from, package_of_class
+from fencedlock._platform.proxies import class_of, package_of_class
 from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import call_interruptibly
 from fencedlock.errors import (
@@ -364,23 +364,16 @@ def _open_bounded(
 
 def _why_unusable(client: object) -> str:
     """Say what to pass instead of an object that is not a synchronous client."""
-    problem = f"can't connect through a {class_of(client).__name__}"
     if _is_for_asyncio(class_of(client)):
         return (
             "can't connect through an asyncio client: pass the URL of its server, such as "
             "'redis://host:6379/0', or a synchronous client. The locks of fencedlock.asyncio work "
             "with both, and do not block the event loop"
         )
-    if is_from(client, "sqlalchemy"):
-        return (
-            f"can't connect through SQLAlchemy's {class_of(client).__name__}, because locks need "
-            "connections of their own: pass engine.url if the database is PostgreSQL"
-        )
-    if any(is_from(client, each) for each in ("psycopg", "psycopg_pool", "psycopg2", "asyncpg")):
-        return f"{problem}, because locks need connections of their own: pass a postgresql:// URL"
     return (
-        f"{problem}: pass a URL or a synchronous client (redis.Redis, valkey.Valkey, RedisCluster, "
-        "sentinel.master_for(service), etcd3.client(), or a list of redis.Redis for a quorum)"
+        f"can't connect through a {class_of(client).__name__}: pass a URL or a synchronous client "
+        "(redis.Redis, valkey.Valkey, RedisCluster, sentinel.master_for(service), etcd3.client(), "
+        "or a list of redis.Redis for a quorum)"
     )
 
 
