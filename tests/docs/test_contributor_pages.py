@@ -18,16 +18,22 @@ pytestmark = [
 ]
 
 
-def run_block(page: str, name: str) -> str:
+def run_block(page: str, name: str, status: int = 0) -> str:
     """Run a ``python -m`` command in the root of the repository, and return its output."""
     _, *arguments = shlex.split(named_block(DOCS / page, name))
     done = subprocess.run([sys.executable, *arguments], capture_output=True, text=True, cwd=ROOT)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == status, done.stdout + done.stderr
     return done.stdout
 
 
 def test_the_model_search_visits_the_documented_number_of_states() -> None:
     assert "8,261 states" in run_block("model/index.rst", "search-a-model")
+
+
+def test_a_search_without_a_rule_prints_the_steps_to_a_violation() -> None:
+    output = run_block("model/index.rst", "print-a-trace", status=1)
+    assert "  1. " in output
+    assert "the lock is held for a, which is over" in output
 
 
 def test_the_fault_injection_finds_no_violation() -> None:

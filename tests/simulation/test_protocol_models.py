@@ -7,14 +7,11 @@ states.
 from __future__ import annotations
 
 import os
-import re
-import shlex
 from typing import Any
 
 import pytest
 
 from tests.simulation.simulation_command import simulation
-from tests.support.programs import ROOT
 from tests.tools.models import (
     batch,
     etcd_lease,
@@ -27,7 +24,6 @@ from tests.tools.models import (
 )
 from tests.tools.models.search import Model, model_of, search
 
-STORIES = ROOT / "docs" / "model" / "stories"
 MAX_STATES = int(os.environ.get("FENCEDLOCK_MODEL_STATES", "30000"))
 MODELS: dict[str, Any] = {
     "redis": redis_lock,
@@ -113,25 +109,23 @@ def test_a_full_etcd_search_passes_with_3_contenders_and_each_fault(
     assert not found.damage, found
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("backend", "rule"),
-    [(backend, rule) for backend, module in MODELS.items() for rule in module.RULES],
+    ("backend", "name"),
+    [(backend, name) for backend, module in MODELS.items() for name in module.RULES],
 )
-def test_each_protocol_rule_prevents_its_documented_violation(backend: str, rule: str) -> None:
-    """The steps cause a violation without the rule. With it, they are harmless or impossible."""
-    command, *steps, end = (STORIES / backend / f"{rule}.txt").read_text().splitlines()
-    arguments = shlex.split(command)[4:]
-    damages = {}
-    for without in (rule, ""):
-        model = asked_for(backend, [*arguments, "--without", without] if without else arguments[2:])
-        worlds = {model.first}
-        for step in steps:
-            wanted = re.sub(r"^ *\d+\. ", "", step)
-            worlds = {
-                after for world in worlds for text, after in model.steps(world) if text == wanted
-            }
-        damages[without] = {model.damage_of(world) for world in worlds} - {""}
-    assert damages == {rule: {end.partition(": ")[0]}, "": set()}
+def test_each_protocol_rule_prevents_its_documented_violation(backend: str, name: str) -> None:
+    """Some steps cause a violation without the rule. With it, they are harmless or impossible."""
+    rule = MODELS[backend].RULES[name]
+    found = search(asked_for(backend, ["--without", name]), 1_000_000)
+    assert found.damage == rule.damage
+
+    model = MODELS[backend].Model(rule.contenders, "", rule.faults)
+    worlds = {model.first}
+    for step in found.story:
+        worlds = {after for world in worlds for text, after in model.steps(world) if text == step}
+    assert not any(model.damage_of(world) for world in worlds)
 
 
 @pytest.mark.slow

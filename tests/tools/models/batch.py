@@ -15,23 +15,58 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple, TypeAlias
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "turn": "each hold of a batch has the next token",
-    "gap": "two grants differ by the length of a batch",
-    "end": "a batch has an end",
-    "deadline": "a hold that is passed on keeps its deadline",
-    "unasked": "a hold is passed only to the backlog, never to the member at the server",
-    "refusal": "a claim that is given up releases what was passed to it",
-    "take-back": "the heartbeat takes the lock back from an heir that does not run",
-    "fill": "the heartbeat sends a waiter to the server if no holder can pass the lock to it",
-    "closed": "a closed claim never becomes a hold",
-    "entered": "the lock is not taken back from a claim that has become a hold",
-    "displace": "a signal handler gives up the claim that it has interrupted",
-    "complete": "a signal handler completes the release that it has interrupted",
-    "released": "a hold that a signal handler has released is not passed on",
-    "passed": "a signal handler does not release a hold that was passed on",
+    "turn": Rule("each hold of a batch has the next token", "a token is given twice"),
+    "gap": Rule("two grants differ by the length of a batch", "a token is given twice"),
+    "end": Rule("a batch has an end", "a token is given twice"),
+    "deadline": Rule(
+        "a hold that is passed on keeps its deadline", "two hold the lock", faults=("stop",)
+    ),
+    "unasked": Rule(
+        "a hold is passed only to the backlog, never to the member at the server",
+        "the lock is held for nobody",
+    ),
+    "refusal": Rule(
+        "a claim that is given up releases what was passed to it",
+        "the lock is held for nobody",
+        faults=("leave",),
+    ),
+    "take-back": Rule(
+        "the heartbeat takes the lock back from an heir that does not run",
+        "all wait until the lease ends",
+        faults=("block",),
+    ),
+    "fill": Rule(
+        "the heartbeat sends a waiter to the server if no holder can pass the lock to it",
+        "all wait for a free lock",
+        faults=("hang",),
+    ),
+    "closed": Rule("a closed claim never becomes a hold", "two hold the lock"),
+    "entered": Rule(
+        "the lock is not taken back from a claim that has become a hold", "two hold the lock"
+    ),
+    "displace": Rule(
+        "a signal handler gives up the claim that it has interrupted",
+        "all wait until the lease ends",
+        faults=("signal",),
+    ),
+    "complete": Rule(
+        "a signal handler completes the release that it has interrupted",
+        "all wait until the lease ends",
+        faults=("signal",),
+    ),
+    "released": Rule(
+        "a hold that a signal handler has released is not passed on",
+        "two hold the lock",
+        faults=("signal",),
+    ),
+    "passed": Rule(
+        "a signal handler does not release a hold that was passed on",
+        "two hold the lock",
+        faults=("signal",),
+    ),
 }
 
 FAULTS = ("doubt", "leave", "stop", "force", "block", "signal", "hang", "drop")

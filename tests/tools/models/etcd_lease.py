@@ -9,11 +9,18 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "renewal": "a lease counts from the start of its renewal, and not from the response",
-    "leader": "a renewal begins with a read that only a member with the current leader answers",
+    "renewal": Rule(
+        "a lease counts from the start of its renewal, and not from the response",
+        "a relies on a lease that has ended",
+    ),
+    "leader": Rule(
+        "a renewal begins with a read that only a member with the current leader answers",
+        "a relies on a lease that has ended",
+        faults=("elect",),
+    ),
 }
 FAULTS = ("elect",)
 

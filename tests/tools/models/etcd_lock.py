@@ -16,24 +16,82 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "cutoff": "after a join without a response, the client makes its delayed joins fail",
-    "absent": "a join requires that its entry does not exist",
-    "last": "a join enters only if nobody has joined since the queue was read",
-    "oldest": "a waiter for an exclusive lock enters only if there is no older entry",
-    "enter": "a waiter enters only if its entry is unchanged",
-    "rewrite": "a waiter moves to a new lease only if its entry is unchanged",
-    "remove": "a withdrawal deletes the entry only if the entry is unchanged",
-    "repeat": "a withdrawal is repeated until the entry is gone",
-    "release": "a release deletes the entry only if the entry has the same create_revision",
-    "mark": "a grant that nobody used leaves the mark of the abandoned hold before it",
-    "slots": "a permit requires that nobody has taken its slots since the queue was read",
-    "share": "a reader requires that the reader whose token it shares is still there",
-    "first-reader": "a reader takes a new token only if no entry was written since it read",
-    "floor": "a reader shares a token only if the floor was not raised since it read",
-    "sponsor": "a reader that skips the queue requires that its sponsor is still there",
+    "cutoff": Rule(
+        "after a join without a response, the client makes its delayed joins fail",
+        "a is over, but has an entry",
+        faults=("cut",),
+    ),
+    "absent": Rule(
+        "a join requires that its entry does not exist",
+        "a is warned although no hold was abandoned",
+        faults=("cut",),
+    ),
+    "last": Rule(
+        "a join enters only if nobody has joined since the queue was read",
+        "a and b hold the lock at the same time",
+    ),
+    "oldest": Rule(
+        "a waiter for an exclusive lock enters only if there is no older entry",
+        "a and b hold the lock at the same time",
+    ),
+    "enter": Rule(
+        "a waiter enters only if its entry is unchanged",
+        "b is warned although no hold was abandoned",
+        faults=("cut",),
+    ),
+    "rewrite": Rule(
+        "a waiter moves to a new lease only if its entry is unchanged",
+        "b is warned although no hold was abandoned",
+        faults=("cut", "expire"),
+    ),
+    "remove": Rule(
+        "a withdrawal deletes the entry only if the entry is unchanged",
+        "c is warned although no hold was abandoned",
+        faults=("cut", "leave"),
+        contenders=3,
+    ),
+    "repeat": Rule(
+        "a withdrawal is repeated until the entry is gone",
+        "b is over, but has an entry",
+        faults=("cut", "leave"),
+    ),
+    "release": Rule(
+        "a release deletes the entry only if the entry has the same create_revision",
+        "b has lost the lock although its lease is valid",
+        faults=("cut",),
+    ),
+    "mark": Rule(
+        "a grant that nobody used leaves the mark of the abandoned hold before it",
+        "the mark of an abandoned hold is gone",
+        faults=("cut", "expire", "leave"),
+    ),
+    "slots": Rule(
+        "a permit requires that nobody has taken its slots since the queue was read",
+        "b and c have the same slot",
+        contenders=3,
+    ),
+    "share": Rule(
+        "a reader requires that the reader whose token it shares is still there",
+        "the token of b does not rise",
+    ),
+    "first-reader": Rule(
+        "a reader takes a new token only if no entry was written since it read",
+        "two readers have different tokens",
+        contenders=3,
+    ),
+    "floor": Rule(
+        "a reader shares a token only if the floor was not raised since it read",
+        "the token of b is below the floor",
+        faults=("floor",),
+    ),
+    "sponsor": Rule(
+        "a reader that skips the queue requires that its sponsor is still there",
+        "c and b hold the lock at the same time",
+        contenders=3,
+    ),
 }
 FAULTS = ("cut", "expire", "leave", "floor")
 """Each of them happens at most once."""

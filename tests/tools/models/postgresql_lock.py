@@ -11,25 +11,75 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "gate": "a check holds an advisory lock until the end of its transaction, which a grant needs",
-    "weak-lock": "a check keeps no lock that blocks a release",
-    "lock-first": "a grant takes FOR UPDATE before it writes the token",
-    "no-wait": "a grant does not wait for a checked transaction",
-    "earlier-check": "a check waits for the transaction in which its lock was granted",
-    "idle-limit": "the transaction of a frozen holder is ended",
-    "mutex": "the operations on a name run one at a time",
-    "ask": "a notification only makes a waiter ask for the lock",
-    "wake": "a release notifies the first waiter",
-    "bell": "a free lock is not reserved for a waiter whose session has stopped listening",
-    "turn": "a free lock is reserved for the first waiter that listens or polls",
-    "turn-end": "a turn ends if its waiter does not poll",
-    "durable": "a grant is on disk before its client learns of it",
-    "confirmed": "a grant does not count if its wait for the standby was cancelled",
-    "repeat": "a client repeats a release that no durable commit has confirmed",
-    "session": "a commit confirms only the releases of its own session",
+    "gate": Rule(
+        "a check holds an advisory lock until the end of its transaction, which a grant needs",
+        "a transaction commits after the next grant",
+    ),
+    "weak-lock": Rule("a check keeps no lock that blocks a release", "a contender is stuck"),
+    "lock-first": Rule(
+        "a grant takes FOR UPDATE before it writes the token",
+        "a transaction commits after the next grant",
+    ),
+    "no-wait": Rule(
+        "a grant does not wait for a checked transaction",
+        "a contender is stuck",
+        faults=("crash", "slow"),
+    ),
+    "earlier-check": Rule(
+        "a check waits for the transaction in which its lock was granted",
+        "the transactions of two holders have passed the check",
+        faults=("share",),
+    ),
+    "idle-limit": Rule(
+        "the transaction of a frozen holder is ended", "a contender is stuck", faults=("freeze",)
+    ),
+    "mutex": Rule("the operations on a name run one at a time", "a contender is stuck"),
+    "ask": Rule(
+        "a notification only makes a waiter ask for the lock",
+        "two hold the lock",
+        faults=("forge",),
+    ),
+    "wake": Rule("a release notifies the first waiter", "a contender is stuck"),
+    "bell": Rule(
+        "a free lock is not reserved for a waiter whose session has stopped listening",
+        "the lock is reserved for a process that is known to be dead",
+        faults=("crash",),
+    ),
+    "turn": Rule(
+        "a free lock is reserved for the first waiter that listens or polls",
+        "a waiter is overtaken",
+        contenders=3,
+    ),
+    "turn-end": Rule(
+        "a turn ends if its waiter does not poll",
+        "a contender is stuck",
+        faults=("crash",),
+        contenders=3,
+    ),
+    "durable": Rule(
+        "a grant is on disk before its client learns of it",
+        "two hold the lock",
+        faults=("restart",),
+    ),
+    "confirmed": Rule(
+        "a grant does not count if its wait for the standby was cancelled",
+        "two hold the lock",
+        faults=("cancel",),
+        contenders=3,
+    ),
+    "repeat": Rule(
+        "a client repeats a release that no durable commit has confirmed",
+        "a contender is stuck",
+        faults=("restart",),
+    ),
+    "session": Rule(
+        "a commit confirms only the releases of its own session",
+        "a contender is stuck",
+        faults=("restart",),
+    ),
 }
 
 FAULTS = ("crash", "slow", "leave", "freeze", "restart", "forge", "cancel", "share")

@@ -15,23 +15,71 @@ from collections.abc import Iterator, Sequence
 from itertools import combinations
 from typing import Any, NamedTuple
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "linger": "a hold that ends stays a holder while a transaction has the gate of its token",
-    "gate-first": "a check takes the gate before it reads the hold",
-    "delete-first": "the end of a hold deletes its row before it probes the gate",
-    "fast-release": "a release that probes the gate first keeps the gate until it commits",
-    "row-lock": "a check reads the hold with FOR KEY SHARE",
-    "new-row": "a lingering hold is a new row, and not an update of the old row",
-    "token-gate": "readers that share a token also share its gate",
-    "last-reader": "only the last reader with a token lingers",
-    "slots": "a lingering hold keeps its slots",
-    "limit": "a lingering hold counts toward the limit",
-    "alone": "a grant disregards a lingering hold only if no other transaction has its gate",
-    "keep": "a hold keeps lingering after a grant has disregarded it",
-    "earlier-check": "a check waits for the transaction in which its hold was granted",
-    "earlier-snapshot": "a check fails if its snapshot shows that transaction as open",
+    "linger": Rule(
+        "a hold that ends stays a holder while a transaction has the gate of its token",
+        "a checked transaction is open after the next grant",
+    ),
+    "gate-first": Rule(
+        "a check takes the gate before it reads the hold",
+        "a checked transaction is open after the next grant",
+    ),
+    "delete-first": Rule(
+        "the end of a hold deletes its row before it probes the gate",
+        "a checked transaction is open after the next grant",
+    ),
+    "fast-release": Rule(
+        "a release that probes the gate first keeps the gate until it commits",
+        "a checked transaction is open after the next grant",
+    ),
+    "row-lock": Rule(
+        "a check reads the hold with FOR KEY SHARE",
+        "a checked transaction is open after the next grant",
+    ),
+    "new-row": Rule(
+        "a lingering hold is a new row, and not an update of the old row",
+        "a checked transaction is open after the next grant",
+        faults=("snapshot", "share"),
+        contenders=3,
+    ),
+    "token-gate": Rule(
+        "readers that share a token also share its gate",
+        "a checked transaction is open after the next grant",
+        contenders=3,
+    ),
+    "last-reader": Rule(
+        "only the last reader with a token lingers",
+        "the transaction of a valid holder is terminated",
+        faults=("terminate",),
+    ),
+    "slots": Rule(
+        "a lingering hold keeps its slots", "a checked transaction is open after the next grant"
+    ),
+    "limit": Rule("a lingering hold counts toward the limit", "a slot is beyond the limit"),
+    "alone": Rule(
+        "a grant disregards a lingering hold only if no other transaction has its gate",
+        "a checked transaction is open after the next grant",
+        faults=("share",),
+        contenders=3,
+    ),
+    "keep": Rule(
+        "a hold keeps lingering after a grant has disregarded it",
+        "a checked transaction is open after the next grant",
+        faults=("share",),
+        contenders=3,
+    ),
+    "earlier-check": Rule(
+        "a check waits for the transaction in which its hold was granted",
+        "the transactions of two holders have passed the check",
+        faults=("share",),
+    ),
+    "earlier-snapshot": Rule(
+        "a check fails if its snapshot shows that transaction as open",
+        "a checked transaction does not see the previous holder's write",
+        faults=("snapshot", "share"),
+    ),
 }
 
 FAULTS = ("snapshot", "share", "terminate")

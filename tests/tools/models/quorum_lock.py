@@ -13,17 +13,45 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "majority": "a hold needs more than half of the servers",
-    "agree": "most servers must know the token of the hold",
-    "quarantine": "a server that has restarted grants nothing until old leases are over",
-    "clock": "tokens follow the clock, and not only the last token of the server",
-    "name": "a claim that is given up is withdrawn by its id, which is never used again",
-    "shortest": "a hold lasts until its servers are no majority any more",
-    "once": "another server joins a hold only if a majority still has the hold",
-    "early": "if a lease was over at a server, no other one may name a possible holder",
+    "majority": Rule(
+        "a hold needs more than half of the servers",
+        "the token of b is not higher than the last one",
+    ),
+    "agree": Rule(
+        "a majority of the servers must know the token before the lock is used",
+        "the token of b is not higher than the last one",
+    ),
+    "quarantine": Rule(
+        "a server that has restarted grants nothing until old leases are over",
+        "the token of b is not higher than the last one",
+        faults=("restart",),
+    ),
+    "clock": Rule(
+        "tokens follow the clock, and not only the last token of the server",
+        "the token of b is not higher than the last one",
+        faults=("restart",),
+    ),
+    "name": Rule(
+        "a claim that is given up is withdrawn by its id, which is never used again",
+        "a and b hold the lock at the same time",
+    ),
+    "shortest": Rule(
+        "a hold lasts until its servers are no majority any more",
+        "a and b hold the lock at the same time",
+    ),
+    "once": Rule(
+        "another server joins a hold only if a majority still has the hold",
+        "a and b hold the lock at the same time",
+        faults=("force",),
+    ),
+    "early": Rule(
+        "after a lease has expired on one server, no other server may name a holder",
+        "a and b hold the lock at the same time",
+        faults=("jump",),
+    ),
 }
 FAULTS = ("restart", "split", "stop", "jump", "force")
 

@@ -13,15 +13,34 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "mark": "the token of a name without a record is above the high-water mark",
-    "highest": "a release never lowers the high-water mark",
-    "long": "a grant gives the record its long TTL back",
-    "kept": "the short TTL of a kept lock counts from the end of the kept time",
-    "forced": "a forced release gives the record its long TTL back",
-    "lead": "in a cluster, the short TTL counts from when the clock reaches the token",
+    "mark": Rule(
+        "the token of a name without a record is above the high-water mark",
+        "token 1 is granted after token 1",
+        faults=("back",),
+    ),
+    "highest": Rule(
+        "a release never lowers the high-water mark",
+        "token 2 is granted after token 2",
+        faults=("back",),
+    ),
+    "long": Rule("a grant gives the record its long TTL back", "the lock of a is freed too early"),
+    "kept": Rule(
+        "the short TTL of a kept lock counts from the end of the kept time",
+        "the lock of a is freed too early",
+    ),
+    "forced": Rule(
+        "a forced release gives the record its long TTL back",
+        "the next holder is not warned",
+        faults=("force",),
+    ),
+    "lead": Rule(
+        "in a cluster, the short TTL counts from when the clock reaches the token",
+        "token 2 is granted after token 2",
+        faults=("back", "cluster"),
+    ),
 }
 
 FAULTS = ("back", "crash", "force", "cluster")

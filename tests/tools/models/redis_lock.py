@@ -14,18 +14,54 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from tests.tools.models.search import run
+from tests.tools.models.search import Rule, run
 
 RULES = {
-    "same-grant": "a repeated question of the owner gets the same grant",
-    "late": "a question that arrives too late is refused",
-    "tombstone": "a claim that is over has a tombstone until no packet of it can arrive",
-    "notification": "a notification counts only if its token is above those of earlier answers",
-    "question": "a lease counts from the moment of the question, and not of the answer",
-    "hand-over": "a lease by hand-over counts from the waiter's last answered beat",
-    "warning": "a grant that nobody used passes on the warning of an abandoned hold",
-    "lapsed": "the release of a hold whose lease has ended removes its owner",
-    "clock": "tokens follow the clock, and not only the last token",
+    "same-grant": Rule(
+        "a repeated request of the owner gets the same grant",
+        "the lock is held for a, which is over",
+        faults=("cut",),
+    ),
+    "late": Rule(
+        "a request that arrives after its expiry time is rejected",
+        "the lock is held for a, which is over",
+        faults=("leave",),
+    ),
+    "tombstone": Rule(
+        "a claim that is over has a tombstone until no packet of it can arrive",
+        "the lock is held for a, which is over",
+        faults=("cut", "leave"),
+    ),
+    "notification": Rule(
+        "a notification counts only if its token is above those of earlier responses",
+        "b and c hold the lock at the same time",
+        contenders=3,
+    ),
+    "question": Rule(
+        "a lease counts from the sending of the request, and not from the response",
+        "a and b hold the lock at the same time",
+    ),
+    "hand-over": Rule(
+        "a lease from a hand-off counts from the waiter's last successful keepalive",
+        "b and c hold the lock at the same time",
+        contenders=3,
+    ),
+    "warning": Rule(
+        "a grant that nobody used passes on the warning of an abandoned hold",
+        "c is not warned that a hold before it was abandoned",
+        faults=("leave",),
+        contenders=3,
+    ),
+    "lapsed": Rule(
+        "the release of a hold whose lease has ended removes its owner",
+        "the lock is held for b, which is over",
+        faults=("cut", "leave"),
+    ),
+    "clock": Rule(
+        "tokens follow the clock, and not only the last token",
+        "token 1 is granted again",
+        faults=("wipe",),
+    ),
 }
 
 FAULTS = ("crash", "cut", "leave", "wipe")

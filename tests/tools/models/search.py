@@ -25,6 +25,16 @@ class Model(Protocol):
         """Return which promise is broken in this state, or an empty text."""
 
 
+class Rule(NamedTuple):
+    """A rule of a protocol, and what a search needs in order to show that the rule is necessary."""
+
+    text: str
+    damage: str
+    """The first violation that the search finds without the rule."""
+    faults: Sequence[str] = ()
+    contenders: int = 2
+
+
 class Found(NamedTuple):
     """What a search has found."""
 
@@ -71,24 +81,37 @@ def _story(model: Model, came_from: dict[int, int], end: int) -> list[str]:
 
 
 def model_of(
-    kind: type[Model], rules: Mapping[str, str], faults: Sequence[str], arguments: Sequence[str]
+    kind: type[Model], rules: Mapping[str, Rule], faults: Sequence[str], arguments: Sequence[str]
 ) -> tuple[Model, int]:
     """Return the model that the arguments of a command ask for, and how many states to see."""
-    parser = argparse.ArgumentParser(description="Search all states of a protocol model.")
+    parser = argparse.ArgumentParser(
+        description="Search all states of a protocol model.",
+        epilog="rules:\n" + "\n".join(f"  {name}: {rule.text}" for name, rule in rules.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--contenders", type=int, default=2)
-    parser.add_argument("--without", choices=rules, default="", help="a protocol rule to disable")
+    parser.add_argument(
+        "--without",
+        choices=rules,
+        default="",
+        metavar="RULE",
+        help="disable a rule, and default to the faults and contenders that show its purpose",
+    )
     parser.add_argument(
         "--faults",
         default=",".join(faults[:3]),
         help=f"faults in addition to delays: {', '.join(faults)} (default: the first three)",
     )
     parser.add_argument("--most-states", type=int, default=3_000_000)
+    if without := parser.parse_args(arguments).without:
+        rule = rules[without]
+        parser.set_defaults(faults=",".join(rule.faults), contenders=rule.contenders)
     options = parser.parse_args(arguments)
     chosen = options.faults.split(",") if options.faults else []
     return kind(options.contenders, options.without, chosen), options.most_states
 
 
-def run(name: str, kind: type[Model], rules: Mapping[str, str], faults: Sequence[str]) -> int:
+def run(name: str, kind: type[Model], rules: Mapping[str, Rule], faults: Sequence[str]) -> int:
     """Search as the arguments of this process ask, and print what was found."""
     model, most_states = model_of(kind, rules, faults, sys.argv[1:])
     print(
