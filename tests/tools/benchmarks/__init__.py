@@ -1,4 +1,4 @@
-"""Benchmarks that compare fencedlock with other lock libraries and with raw sockets.
+"""Benchmarks that compare fencedlock with other locks, or with another checkout of itself.
 
-All are measured in the same run, because absolute times mean little on a shared machine.
+The locks are measured in the same run, because absolute times mean little on a shared machine.
 """

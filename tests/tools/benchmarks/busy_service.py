@@ -34,7 +34,7 @@ import trustme
 from tests.backends.postgresql.databases import Database
 from tests.support.programs import ROOT
 from tests.support.servers import RedisServer, find_redis_server, free_port
-from tests.tools.benchmarks import crowds, link, postgresql
+from tests.tools.benchmarks import link
 from tests.tools.benchmarks.busy_service_worker import (
     ADVISORY,
     ETCD_SERVICE,
@@ -44,10 +44,11 @@ from tests.tools.benchmarks.busy_service_worker import (
     Load,
     Tally,
 )
-from tests.tools.benchmarks.crowds import median_cell
-from tests.tools.benchmarks.redis_memory import exact_cpu_seconds
-from tests.tools.benchmarks.runs import PACKAGES, describe_run, found
-from tests.tools.benchmarks.tables import Table, ratio
+from tests.tools.benchmarks.cpu import cpu_with_children, exact_cpu_seconds
+from tests.tools.benchmarks.peers import installed
+from tests.tools.benchmarks.runs import describe_run
+from tests.tools.benchmarks.servers import new_postgresql, new_server
+from tests.tools.benchmarks.tables import Table, median_cell, ratio
 from tests.tools.benchmarks.turns import label_of
 
 TRIP_SECONDS = 0.001
@@ -72,7 +73,7 @@ class Server(NamedTuple):
 
 @contextmanager
 def _in_memory(family: str) -> Iterator[Server]:
-    with crowds.new_server(family) as server:
+    with new_server(family) as server:
         yield Server(server.process.pid, server.port, lambda: server.url, {})
 
 
@@ -80,7 +81,7 @@ def _in_memory(family: str) -> Iterator[Server]:
 def _postgresql() -> Iterator[Server]:
     """Give each contestant its own database, because the SQL of two checkouts may differ."""
     settings = {"commit_delay": str(COMMIT_US), "commit_siblings": "0", "max_connections": "300"}
-    with postgresql.new_server(with_pooler=False, **settings) as server:
+    with new_postgresql(with_pooler=False, **settings) as server:
         assert server.process is not None
         yield Server(server.process.pid, server.port, lambda: Database(server).url(), {})
 
@@ -240,7 +241,7 @@ class Service:
         return tally
 
     def reading(self) -> Reading:
-        server_seconds = postgresql.cpu_with_children(self._server_pid)
+        server_seconds = cpu_with_children(self._server_pid)
         return Reading(time.monotonic(), server_seconds + sum(map(exact_cpu_seconds, self._pids)))
 
     def close(self) -> None:
@@ -306,12 +307,7 @@ def contestants_of(family: Family, other: Path | None) -> list[Contestant]:
     contestants = [Contestant(OURS, OURS)]
     if other:
         contestants.append(Contestant(f"{OURS} of {label_of(other)}", OURS, other))
-    for peer in family.peers:
-        if peer in PACKAGES and not found(PACKAGES[peer]):
-            print(f"not installed, so not compared: {peer}\n")
-        else:
-            contestants.append(Contestant(peer, peer))
-    return contestants
+    return contestants + [Contestant(peer, peer) for peer in installed(family.peers)]
 
 
 def measure(workload: Workload, other: Path | None, rounds: int, seconds: float) -> Measured:
@@ -320,7 +316,7 @@ def measure(workload: Workload, other: Path | None, rounds: int, seconds: float)
     with family.start() as server, ExitStack() as stack:
         port = server.port
         if scenario.has_link:
-            [port] = stack.enter_context(link.delayed([port], TRIP_SECONDS, link.forward_cheaply))
+            [port] = stack.enter_context(link.delayed([port], TRIP_SECONDS))
 
         def new_service(contestant: Contestant) -> closing[Service]:
             url = server.new_url().replace(f":{server.port}", f":{port}")
@@ -415,7 +411,8 @@ def main() -> None:
     if options.report:
         command = [*parser.prog.split(), *options.workloads, "--rounds", str(options.rounds)]
         command += ["--seconds", f"{options.seconds:g}", "--report", "docs/speed"]
-        description = describe_run(command, with_postgresql=True)
+        families = dict.fromkeys(WORKLOADS[name].family.label.lower() for name in options.workloads)
+        description = describe_run(command, families)
         (options.report / "busy-run.txt").write_text(description)
 
 

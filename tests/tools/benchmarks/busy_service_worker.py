@@ -129,7 +129,7 @@ def python_redis_lock(url: str, load: Load) -> list[Locks]:
 
 def etcd_service(url: str, load: Load) -> list[Locks]:
     """Each caller needs its own lease, because the lease identifies the holder."""
-    from tests.tools.benchmarks.crowd_worker import LockService
+    from tests.tools.benchmarks.lock_service import LockService
 
     def make(service: LockService, name: str) -> Calls:
         return Calls(*service.calls(name))

@@ -39,7 +39,8 @@ from tests.support.migrations import (
     write_django_project,
 )
 from tests.support.servers import RedisServer, any_redis_server, find_redis_server
-from tests.tools.benchmarks.postgresql import Server, cpu_with_children, new_server
+from tests.tools.benchmarks.cpu import cpu_with_children
+from tests.tools.benchmarks.servers import DatabaseServer, new_postgresql
 from tests.tools.benchmarks.tables import Table, ratio
 
 WORKERS = 4
@@ -119,7 +120,7 @@ class Cost(NamedTuple):
 class Runner:
     """Runs pytest against one PostgreSQL and one lock server, and counts the time of all three."""
 
-    def __init__(self, database: Server, locks: RedisServer) -> None:
+    def __init__(self, database: DatabaseServer, locks: RedisServer) -> None:
         assert database.direct.process is not None
         assert locks.process is not None
         self._pids = [database.direct.process.pid, locks.process.pid]
@@ -224,7 +225,7 @@ def main() -> None:
     headings = [f"{WORKERS} workers", "Recipe, s", "Each worker migrates, s", "Ratio"]
     with ExitStack() as servers:
         folder = Path(servers.enter_context(tempfile.TemporaryDirectory(prefix="flb")))
-        database = servers.enter_context(new_server(with_pooler=False))
+        database = servers.enter_context(new_postgresql(with_pooler=False))
         database.sql("CREATE DATABASE shop")
         locks = RedisServer(folder, find_redis_server(any_redis_server())).start()
         servers.callback(locks.kill)

@@ -1,28 +1,38 @@
-"""Measures a client that holds many locks: renewal load on client and server, and memory use."""
+"""Measures a client that holds many locks: renewal load on client and server, and memory use.
+
+Usage: python -m tests.tools.benchmarks.holds [COUNT ...]
+"""
 
 from __future__ import annotations
 
+import argparse
 import gc
+import logging
 import multiprocessing
 import os
 import threading
 import time
 from multiprocessing.connection import Connection
+from pathlib import Path
 
 import psutil
 import redis
 
 import fencedlock
-from tests.tools.benchmarks.contestants import LEASE_SECONDS
+from tests.tools.benchmarks.cpu import exact_cpu_seconds
+from tests.tools.benchmarks.runs import describe_run
+from tests.tools.benchmarks.servers import new_server
 from tests.tools.benchmarks.tables import Table
+
+LEASE_SECONDS = 30
+RENEWAL_SECONDS = LEASE_SECONDS / 3
+"""Each lock is renewed once in this time."""
 
 _spawn = multiprocessing.get_context("spawn")
 
 
-def measure(port: int, server_pid: int, counts: list[int], seconds: float) -> Table:
-    """Return a table with a row for each number of holds. ``seconds`` should be a multiple of a
-    third of the lease, because each hold is renewed once in every third.
-    """
+def measure(port: int, server_pid: int, counts: list[int]) -> Table:
+    """Return a table with a row for each number of locks."""
     made = Table(
         "holds",
         [
@@ -37,8 +47,9 @@ def measure(port: int, server_pid: int, counts: list[int], seconds: float) -> Ta
     )
     for count in counts:
         receiving, sending = _spawn.Pipe(duplex=False)
-        process = _spawn.Process(target=_hold, args=(port, server_pid, count, seconds, sending))
+        process = _spawn.Process(target=_hold, args=(port, server_pid, count, sending))
         process.start()
+        sending.close()
         made.rows.append(receiving.recv())
         process.join()
         with redis.Redis(port=port) as raw:
@@ -46,11 +57,12 @@ def measure(port: int, server_pid: int, counts: list[int], seconds: float) -> Ta
     return made
 
 
-def _hold(port: int, server_pid: int, count: int, seconds: float, results: Connection) -> None:
+def _hold(port: int, server_pid: int, count: int, results: Connection) -> None:
+    logging.getLogger("fencedlock").setLevel(logging.ERROR)  # the server does not persist its data
     client = fencedlock.connect(f"redis://127.0.0.1:{port}", ttl=LEASE_SECONDS)
     with fencedlock.RLock("warm", client=client):
         pass
-    me, server = psutil.Process(), psutil.Process(server_pid)
+    me = psutil.Process()
     gc.collect()
     memory_before = me.memory_info().rss
     begun = time.perf_counter()
@@ -61,14 +73,14 @@ def _hold(port: int, server_pid: int, count: int, seconds: float, results: Conne
     gc.collect()
     memory = me.memory_info().rss - memory_before
     # Wait for the first renewals. From then on, the load stays the same.
-    time.sleep(LEASE_SECONDS / 3)
+    time.sleep(RENEWAL_SECONDS)
     with redis.Redis(port=port) as raw:
-        here, there = cpu_seconds(me), cpu_seconds(server)
+        here, there = time.process_time(), exact_cpu_seconds(server_pid)
         calls, begun = _calls(raw), time.perf_counter()
-        time.sleep(seconds)
+        time.sleep(RENEWAL_SECONDS)
         elapsed = time.perf_counter() - begun
         renewals = (_calls(raw) - calls) / elapsed
-    here, there = cpu_seconds(me) - here, cpu_seconds(server) - there
+    here, there = time.process_time() - here, exact_cpu_seconds(server_pid) - there
     assert all(lock.remaining() > 0 for lock in locks)
     results.send(
         [
@@ -86,11 +98,33 @@ def _hold(port: int, server_pid: int, count: int, seconds: float, results: Conne
     os._exit(0)  # the time to release that many locks is not measured
 
 
-def cpu_seconds(process: psutil.Process) -> float:
-    """Return the CPU time in seconds that a process has used so far."""
-    times = process.cpu_times()
-    return float(times.user + times.system)
-
-
 def _calls(raw: redis.Redis) -> int:
     return int(raw.info("commandstats").get("cmdstat_evalsha", {"calls": 0})["calls"])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.tools.benchmarks.holds",
+        description="Measure a client that holds many locks on Redis.",
+    )
+    parser.add_argument(
+        "counts",
+        nargs="*",
+        type=int,
+        default=[1_000, 10_000, 100_000],
+        metavar="COUNT",
+        help="numbers of locks (default: %(default)s)",
+    )
+    parser.add_argument("--report", type=Path, help="a folder for the table, as CSV")
+    options = parser.parse_args()
+    with new_server("redis") as server:
+        table = measure(server.port, server.process.pid, options.counts)
+    table.show()
+    if options.report:
+        table.save(options.report)
+        command = [*parser.prog.split(), *map(str, options.counts), "--report", "docs/speed"]
+        (options.report / "holds-run.txt").write_text(describe_run(command, ["redis"]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,6 +1,6 @@
-"""Measures a new lock object and a new name each time, against redis-py and another checkout.
+"""Measures a new lock object and a new name each time, against other locks and another checkout.
 
-Usage: python -m tests.tools.benchmarks.new_names OTHER
+Usage: python -m tests.tools.benchmarks.new_names [--against OTHER] [PART ...]
 
 As in ``turns.py``, each lock has its own worker process, and the workers alternate in short blocks.
 The servers and the workers are pinned to one CPU. Each round has new workers, because equal
@@ -20,13 +20,13 @@ from typing import NamedTuple
 
 from tests.backends.postgresql.databases import Database
 from tests.support.programs import ROOT
-from tests.tools.benchmarks import postgresql, redis_memory
-from tests.tools.benchmarks.contestants import PEER, PLAIN, REDIS_PY
-from tests.tools.benchmarks.crowds import median_cell, new_server
+from tests.tools.benchmarks import redis_memory
+from tests.tools.benchmarks.cpu import cpu_with_children, exact_cpu_seconds, on_one_cpu
+from tests.tools.benchmarks.peers import installed
 from tests.tools.benchmarks.runs import describe_run
-from tests.tools.benchmarks.tables import Table, ratio
+from tests.tools.benchmarks.servers import new_postgresql, new_server
+from tests.tools.benchmarks.tables import Table, median_cell, ratio
 from tests.tools.benchmarks.turns import Worker, label_of
-from tests.tools.benchmarks.uncontended import on_one_cpu
 
 PARTS = ("redis", "memory", "postgresql")
 
@@ -93,11 +93,14 @@ class Results:
             for figure, value in figures.items():
                 self.of[side][figure].append(value / turns[side])
 
-    def change(self, title: str, workload: str, other: Path, figure: str) -> list[str]:
-        """Return a row that compares one figure with that of the other checkout."""
-        ours = self.of[Side(workload)][figure]
-        theirs = self.of[Side(workload, other)][figure]
-        return [title, median_cell(ours), median_cell(theirs), ratio(ours, theirs)]
+    def row(self, title: str, workload: str, checkouts: list[Path], figure: str) -> list[str]:
+        return row_of(title, [self.of[Side(workload, each)][figure] for each in checkouts])
+
+
+def row_of(title: str, by_checkout: list[list[float]]) -> list[str]:
+    """Return a row with one figure of each checkout, and the ratio if there are two checkouts."""
+    ours, *others = by_checkout
+    return [title, *map(median_cell, by_checkout), *(ratio(ours, theirs) for theirs in others)]
 
 
 class Pair(NamedTuple):
@@ -110,13 +113,15 @@ class Pair(NamedTuple):
 
 def pairs_with(hiredis: Path | None) -> list[Pair]:
     threads, tasks = (Side(name, ROOT, hiredis) for name in ("redis-py", "redis-py-task"))
-    return [
-        Pair(PLAIN, Side("new", ROOT, hiredis), threads),
-        Pair(REDIS_PY, threads, threads),
-        Pair(PEER, Side("python-redis-lock", ROOT, hiredis), threads),
+    pairs = [
+        Pair("fencedlock RLock", Side("new", ROOT, hiredis), threads),
+        Pair("redis-py Lock", threads, threads),
+        Pair("python-redis-lock", Side("python-redis-lock", ROOT, hiredis), threads),
         Pair("fencedlock.asyncio RLock", Side("new-task", ROOT, hiredis), tasks),
         Pair("redis.asyncio Lock", tasks, tasks),
     ]
+    labels = installed(pair.label for pair in pairs)
+    return [pair for pair in pairs if pair.label in labels]
 
 
 def peers_table(results: Results, pairs: list[Pair]) -> Table:
@@ -148,7 +153,7 @@ def on_redis(sides: list[Side], rounds: int, seconds: float) -> Results:
 
 
 def _redis_counters(pid: int) -> dict[str, float]:
-    return {SERVER: 1e6 * redis_memory.exact_cpu_seconds(pid)}
+    return {SERVER: 1e6 * exact_cpu_seconds(pid)}
 
 
 def on_postgresql(sides: list[Side], rounds: int, seconds: float) -> Results:
@@ -156,7 +161,7 @@ def on_postgresql(sides: list[Side], rounds: int, seconds: float) -> Results:
     results = Results()
     blocks = max(1, round(seconds / POSTGRESQL_BLOCK_SECONDS))
     with (
-        postgresql.new_server(with_pooler=False) as server,
+        new_postgresql(with_pooler=False) as server,
         on_one_cpu(server),
         server.connect() as admin,
     ):
@@ -165,7 +170,7 @@ def on_postgresql(sides: list[Side], rounds: int, seconds: float) -> Results:
 
         def counters() -> dict[str, float]:
             [(wal_bytes,)] = admin.execute("SELECT pg_current_wal_insert_lsn() - '0/0'")
-            return {SERVER: 1e6 * postgresql.cpu_with_children(pid), WAL: float(wal_bytes)}
+            return {SERVER: 1e6 * cpu_with_children(pid), WAL: float(wal_bytes)}
 
         urls = {side: Database(server).url() for side in sides}
         for _ in range(rounds):
@@ -173,47 +178,47 @@ def on_postgresql(sides: list[Side], rounds: int, seconds: float) -> Results:
     return results
 
 
-def memory_rows(other: Path) -> list[list[str]]:
+def memory_rows(checkouts: list[Path]) -> list[list[str]]:
     rows = []
     for kind, title in redis_memory.TITLES.items():
-        ours, theirs = (redis_memory.measure_record(kind, checkout) for checkout in (ROOT, other))
+        records = [redis_memory.measure_record(kind, checkout) for checkout in checkouts]
         figures = {
-            "bytes of a released name": [ours.size_bytes, theirs.size_bytes],
-            "seconds until it expires": [ours.seconds, theirs.seconds],
+            "bytes of a released name": [each.size_bytes for each in records],
+            "seconds until it expires": [each.seconds for each in records],
             f"MB at {NAMES_PER_SECOND:,} names/s": [
-                NAMES_PER_SECOND * each.size_bytes * each.seconds / 1e6 for each in (ours, theirs)
+                NAMES_PER_SECOND * each.size_bytes * each.seconds / 1e6 for each in records
             ],
         }
-        for figure, (our, their) in figures.items():
-            cells = [median_cell([our]), median_cell([their]), f"{our / their:.2g}"]
-            rows.append([f"{title}: {figure}", *cells])
+        for figure, values in figures.items():
+            rows.append(row_of(f"{title}: {figure}", [[value] for value in values]))
     return rows
 
 
-def measure(options: argparse.Namespace, other: Path) -> list[Table]:
-    label = label_of(other)
-    changes = Table(
-        "new-names-changes", ["A new name each time", "this version", label, f"Relative to {label}"]
-    )
-    tables = [changes]
+def measure(options: argparse.Namespace, other: Path | None) -> list[Table]:
+    checkouts = [ROOT]
+    costs = Table("new-names-costs", ["A new name each time", "this version"])
+    if other:
+        checkouts.append(other)
+        costs.headings += [label_of(other), f"Relative to {label_of(other)}"]
+    tables = [costs]
     if "redis" in options.parts:
         pairs = pairs_with(None) + (pairs_with(options.hiredis) if options.hiredis else [])
         sides = [pair.side for pair in pairs]
-        sides += [Side("new", other), Side("reused"), Side("reused", other)]
+        sides += [Side(workload, each) for workload in ("new", "reused") for each in checkouts]
         results = on_redis(sides, options.rounds, options.seconds)
         tables.insert(0, peers_table(results, pairs))
-        changes.rows += [
-            results.change(f"Redis: {TOTAL}", "new", other, TOTAL),
-            results.change(f"Redis: {SERVER}", "new", other, SERVER),
-            results.change(f"Redis, a reused name instead: {TOTAL}", "reused", other, TOTAL),
+        costs.rows += [
+            results.row(f"Redis: {TOTAL}", "new", checkouts, TOTAL),
+            results.row(f"Redis: {SERVER}", "new", checkouts, SERVER),
+            results.row(f"Redis, a reused name instead: {TOTAL}", "reused", checkouts, TOTAL),
         ]
     if "memory" in options.parts:
-        changes.rows += memory_rows(other)
+        costs.rows += memory_rows(checkouts)
     if "postgresql" in options.parts:
-        sides = [Side("new"), Side("new", other)]
+        sides = [Side("new", each) for each in checkouts]
         results = on_postgresql(sides, options.rounds, 3 * options.seconds)
         for figure in (SERVER, WAL):
-            changes.rows.append(results.change(f"PostgreSQL: {figure}", "new", other, figure))
+            costs.rows.append(results.row(f"PostgreSQL: {figure}", "new", checkouts, figure))
     return tables
 
 
@@ -222,7 +227,7 @@ def main() -> None:
         prog="python -m tests.tools.benchmarks.new_names",
         description="Measure a new lock object and name each time.",
     )
-    parser.add_argument("other", type=Path, help="the folder of the other checkout")
+    parser.add_argument("--against", type=Path, metavar="OTHER", help="another checkout's folder")
     parser.add_argument(
         "parts", nargs="*", default=PARTS, metavar="PART", help=f"some of {', '.join(PARTS)}"
     )
@@ -240,9 +245,9 @@ def main() -> None:
         help="also measure with the hiredis from 'pip install --target FOLDER hiredis'",
     )
     parser.add_argument("--report", type=Path, help="a folder for the tables, as CSV")
-    options = parser.parse_args()
-    other = options.other.resolve()
-    if not (other / "fencedlock").is_dir():
+    options = parser.parse_intermixed_args()
+    other = options.against and options.against.resolve()
+    if other and not (other / "fencedlock").is_dir():
         parser.error(f"not a checkout: {other}")
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
@@ -254,12 +259,12 @@ def main() -> None:
     for table in tables:
         table.show()
     if options.report:
-        tables[0].save(options.report)  # The comparison with the other checkout is not published.
-        command = [*parser.prog.split(), "OTHER", *options.parts, "--rounds", str(options.rounds)]
+        tables[0].save(options.report)  # Only the comparison with other locks is published.
+        command = [*parser.prog.split(), *options.parts, "--rounds", str(options.rounds)]
         command += ["--seconds", f"{options.seconds:g}"]
         command += ["--hiredis", "FOLDER"] if options.hiredis else []
         command += ["--report", "docs/speed"]
-        description = describe_run(command, with_postgresql=True)
+        description = describe_run(command, ["redis"])
         (options.report / "new-names-run.txt").write_text(description)
 
 

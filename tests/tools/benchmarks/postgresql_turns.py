@@ -3,6 +3,9 @@
 As in ``turns.py``, the workers of the checkouts alternate in short blocks. Each checkout has its
 own database, because their SQL may differ. The server's files are in memory, and ``commit_delay``
 stands in for the disk, so that a commit takes equally long on every machine.
+
+A turn is one durable acquisition of a ``FairLock``, its section and its release. The floor is an
+advisory lock around one durable ``UPDATE``.
 """
 
 from __future__ import annotations
@@ -17,24 +20,16 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-import psycopg
-from psycopg.rows import dict_row
-
 from tests.backends.postgresql.databases import Database
 from tests.support.programs import ROOT
 from tests.support.servers import system_program
-from tests.tools.benchmarks.crowds import median_cell
-from tests.tools.benchmarks.postgresql import Server, cpu_with_children, new_server
+from tests.tools.benchmarks.cpu import cpu_with_children
+from tests.tools.benchmarks.servers import DatabaseServer, new_postgresql
 from tests.tools.benchmarks.tables import Table, ratio
 from tests.tools.benchmarks.turns import Worker, label_of
-from tests.tools.benchmarks.turns_worker import PERMIT_SECONDS, PERMIT_TASKS, PERMITS
 
 FAST_COMMIT_US = 150
 BLOCK_SECONDS = 0.5
-
-CROWD = "crowd"
-CROWD_PROCESSES = 12
-CROWD_SETTLE_SECONDS = 12.0
 
 
 class Row(NamedTuple):
@@ -60,7 +55,7 @@ ROWS = {
 class Side:
     """The workers that compete for one lock, and what a turn has cost in each block."""
 
-    def __init__(self, server: Server, workers: list[Worker]) -> None:
+    def __init__(self, server: DatabaseServer, workers: list[Worker]) -> None:
         assert server.direct.process is not None
         self._pid = server.direct.process.pid
         self._workers = workers
@@ -82,7 +77,7 @@ class Side:
 
 
 @contextmanager
-def new_side(server: Server, row: Row, checkout: Path, workload: str) -> Iterator[Side]:
+def new_side(server: DatabaseServer, row: Row, checkout: Path, workload: str) -> Iterator[Side]:
     database = Database(server)
     database.set(f"commit_delay = {row.commit_us}")
     database.sql("CREATE TABLE counter AS SELECT 0 AS token")
@@ -98,7 +93,7 @@ def new_side(server: Server, row: Row, checkout: Path, workload: str) -> Iterato
         yield Side(server, workers)
 
 
-def compare(server: Server, other: Path, row: Row, seconds: float) -> list[str]:
+def compare(server: DatabaseServer, other: Path, row: Row, seconds: float) -> list[str]:
     """Return the cells of one row."""
     direct = row._replace(is_pooled=False, listeners=0)  # An advisory lock needs a session.
     with (
@@ -120,46 +115,23 @@ def compare(server: Server, other: Path, row: Row, seconds: float) -> list[str]:
     ]
 
 
-def requests_of(pooler: Server) -> int:
-    url = f"postgresql://postgres@127.0.0.1:{pooler.port}/pgbouncer"
-    with psycopg.connect(url, autocommit=True, row_factory=dict_row) as console:
-        return sum(int(row["total_query_count"]) for row in console.execute("SHOW STATS"))
-
-
-def crowd(server: Server, checkout: Path, seconds: float) -> list[str]:
-    """Return the cells for one checkout. A crowd takes too long to build up for short blocks."""
-    with new_side(server, Row(CROWD, CROWD_PROCESSES, is_pooled=True), checkout, "permits") as side:
-        side.run(CROWD_SETTLE_SECONDS)
-        requests_before = requests_of(server)
-        calls = side.run(seconds)
-        requests = requests_of(server) - requests_before
-    in_use = calls * PERMIT_SECONDS / (PERMITS * seconds)
-    return [median_cell([requests / calls]), f"{100 * in_use:.0f}"]
-
-
-def measure(server: Server, other: Path, rows: list[str], seconds: float) -> Iterator[Table]:
+def measure(server: DatabaseServer, other: Path, rows: list[str], seconds: float) -> Table:
     label = label_of(other)
     version = server.sql("SHOW server_version")[0][0].split()[0]
-    if timed := [row for name, row in ROWS.items() if name in rows]:
-        headings = [
-            "Time, ms",
-            f"Time of {label}, ms",
-            "Time of the floor, ms",
-            f"Relative to {label}",
-            "server CPU, ms",
-        ]
-        cells = [compare(server, other, row, seconds) for row in timed]
-        yield Table("postgresql-turns", [f"one turn, PostgreSQL {version}", *headings], cells)
-    if CROWD in rows:
-        title = f"PgBouncer, {CROWD_PROCESSES * PERMIT_TASKS:,} tasks, Semaphore({PERMITS})"
-        table = Table("postgresql-polling", [title, "Requests per call", "Permits in use, %"])
-        for side, checkout in (("this version", ROOT), (label, other)):
-            table.rows.append([side, *crowd(server, checkout, seconds)])
-        yield table
+    headings = [
+        f"one turn, PostgreSQL {version}",
+        "Time, ms",
+        f"Time of {label}, ms",
+        "Time of the floor, ms",
+        f"Relative to {label}",
+        "server CPU, ms",
+    ]
+    cells = [compare(server, other, ROWS[name], seconds) for name in rows]
+    return Table("postgresql-turns", headings, cells)
 
 
 def main() -> None:
-    names = [*ROWS, CROWD]
+    names = list(ROWS)
     parser = argparse.ArgumentParser(
         prog="python -m tests.tools.benchmarks.postgresql_turns",
         description="Compare locks on PostgreSQL with those of another checkout.",
@@ -171,7 +143,6 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=float, default=12, help="measured time of a row (default: %(default)s)"
     )
-    parser.add_argument("--report", type=Path, help="a folder for the tables, as CSV")
     options = parser.parse_args()
     other = options.other.resolve()
     if not (other / "fencedlock").is_dir():
@@ -181,11 +152,8 @@ def main() -> None:
     if not system_program("pgbouncer"):
         parser.error("PgBouncer is not installed")
     tempfile.tempdir = "/dev/shm"
-    with new_server(with_pooler=True, commit_siblings="0", max_connections="250") as server:
-        for table in measure(server, other, options.rows, options.seconds):
-            table.show()
-            if options.report:
-                table.save(options.report)
+    with new_postgresql(with_pooler=True, commit_siblings="0", max_connections="250") as server:
+        measure(server, other, options.rows, options.seconds).show()
 
 
 if __name__ == "__main__":

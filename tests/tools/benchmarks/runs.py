@@ -1,4 +1,4 @@
-"""Describes a run of the benchmarks: its command, and the versions that it was made with."""
+"""Describes a run of a benchmark: its command, and the versions that it was made with."""
 
 from __future__ import annotations
 
@@ -6,47 +6,30 @@ import os
 import platform
 import shlex
 import subprocess
+from collections.abc import Iterable
+from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
 from tests.support.etcd_servers import any_etcd, find_etcd
+from tests.support.postgresql_programs import find_postgresql
+from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import any_redis_server, find_redis_server
-from tests.tools.benchmarks import postgresql
-
-PACKAGES = {
-    "python-redis-lock": "python-redis-lock",
-    "redis-py Lock": "redis",
-    "pottery Redlock": "pottery",
-    "py-redis-semaphore": "py-redis-semaphore",
-    "redis-fifo-lock": "redis-fifo-lock",
-    "fencekit": "fencekit",
-}
-"""Maps each peer to the package that it comes from."""
+from tests.tools.benchmarks.peers import MODULES
 
 
-def describe_run(command: list[str], *, with_postgresql: bool) -> str:
+def describe_run(command: list[str], families: Iterable[str]) -> str:
     """Return the command that repeats this run, and the versions that it was made with."""
-    programs = [find_redis_server(any_redis_server()), find_etcd(any_etcd())]
-    distributions = ["hiredis", *PACKAGES.values(), "grpcio"]
-    if with_postgresql:
-        programs += postgresql.programs()
-        distributions.append("psycopg")
-    servers = [
-        subprocess.run(
-            [each, "--version"], capture_output=True, text=True, check=True
-        ).stdout.splitlines()[0]
-        for each in programs
-    ]
-    packages = [f"{name} {version(name)}" for name in distributions if found(name)]
-    python = f"Python {platform.python_version()}"
-    return (
-        f"``{shlex.join(command)}``\n\n"
-        f"{'; '.join([python, f'{os.cpu_count()} CPUs', platform.system(), *servers, *packages])}\n"
-    )
+    facts = [f"Python {platform.python_version()}", f"{os.cpu_count()} CPUs", platform.system()]
+    for family in families:
+        output = subprocess.check_output([_program(family), "--version"], text=True)
+        facts.append(output.splitlines()[0])
+    for package in ("redis", "hiredis", "grpcio", "psycopg", *MODULES):
+        with suppress(PackageNotFoundError):
+            facts.append(f"{package} {version(package)}")
+    return f"``{shlex.join(command)}``\n\n{'; '.join(facts)}\n"
 
 
-def found(distribution: str) -> bool:
-    try:
-        version(distribution)
-    except PackageNotFoundError:
-        return False
-    return True
+def _program(family: str) -> str:
+    if family == "postgresql":
+        return str(find_postgresql(any_postgresql()) / "postgres")
+    return str(find_etcd(any_etcd()) if family == "etcd" else find_redis_server(any_redis_server()))

@@ -60,3 +60,8 @@ def ratio(values: Sequence[float], base: Sequence[float]) -> str:
     median = statistics.median(quotients)
     digits = 2 if median >= 0.05 else 4
     return f"{median:.{digits}f} ({min(quotients):.{digits}f}-{max(quotients):.{digits}f})"
+
+
+def median_cell(values: list[float]) -> str:
+    value = statistics.median(values)
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

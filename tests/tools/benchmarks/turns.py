@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.programs import ROOT
-from tests.tools.benchmarks.crowds import new_server
+from tests.tools.benchmarks.cpu import on_one_cpu
+from tests.tools.benchmarks.servers import new_server
 from tests.tools.benchmarks.tables import Table
-from tests.tools.benchmarks.uncontended import on_one_cpu
 
 ROWS = {
     "threads": "64 threads, one RLock",
@@ -67,7 +67,7 @@ class Worker:
     def __init__(
         self, checkout: Path, url: str, row: str, namespace: str = "", packages: Path | None = None
     ) -> None:
-        folders = [checkout, packages] if packages else [checkout]
+        folders = filter(None, [checkout, packages, os.environ.get("PYTHONPATH")])
         program = Path(__file__).with_name("turns_worker.py")
         self._process = subprocess.Popen(
             [sys.executable, "-P", program, url, row, namespace],

@@ -12,10 +12,8 @@ import asyncio
 import itertools
 import logging
 import os
-import random
 import resource
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -32,10 +30,6 @@ import fencedlock.asyncio
 CALLERS = 64
 LEASE_SECONDS = 30
 """The default of fencedlock, for the other libraries."""
-
-PERMITS = 10
-PERMIT_TASKS = 100
-PERMIT_SECONDS = 0.5
 
 Workload = Callable[[float], int]
 """Runs until a time of the monotonic clock, and returns how many turns it has taken."""
@@ -194,34 +188,6 @@ def floor(section_seconds: float) -> Workload:
     return partial(repeat, turn)
 
 
-def permits() -> Workload:
-    """The tasks start with the first block, and keep running between the blocks."""
-    semaphore = fencedlock.asyncio.Semaphore("permits", PERMITS)
-    calls = 0
-
-    async def work() -> None:
-        nonlocal calls
-        while True:
-            async with semaphore:
-                await asyncio.sleep(PERMIT_SECONDS * random.uniform(0.9, 1.1))
-            calls += 1
-
-    async def crowd() -> None:
-        await asyncio.gather(*(work() for _ in range(PERMIT_TASKS)))
-
-    thread = threading.Thread(target=lambda: asyncio.run(crowd()), daemon=True)
-
-    def count(end: float) -> int:
-        if thread.ident is None:
-            thread.start()
-        calls_before = calls
-        thread.join(end - time.monotonic())
-        assert thread.is_alive(), "a task has failed"
-        return calls - calls_before
-
-    return count
-
-
 WORKLOADS: dict[str, Callable[[], Workload]] = {
     "threads": threads,
     "tasks": tasks,
@@ -241,7 +207,6 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "fair-5ms": partial(fair, 0.005),
     "floor-empty": partial(floor, 0),
     "floor-5ms": partial(floor, 0.005),
-    "permits": permits,
 }
 
 
