@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import contextvars
 import gc
+import math
 import os
 import threading
 import weakref
@@ -276,25 +277,6 @@ class Outcome(Generic[_T]):
                 self._discard(self._results.pop())
 
 
-def call_interruptibly(
-    call: Callable[[], _T], discard: Callable[[_T], object] = lambda _result: None
-) -> _T:
-    """Make a blocking call that can't be divided into slices. See ``waits.py``.
-
-    The main thread leaves the call to a new thread, and runs signal handlers while it waits. If a
-    handler raises an exception, the call continues, and its result is passed to ``discard``.
-    """
-    if not is_main_thread():
-        return call()
-    outcome = Outcome(call)
-    try:
-        run_in_background(outcome.produce, "fencedlock-call")
-        return outcome.take()
-    except BaseException:
-        outcome.abandon(discard)
-        raise
-
-
 class _CallThread:
     """A thread that makes the calls in its queue, and ends after this object has been freed.
 
@@ -333,7 +315,10 @@ def _collect_if_nearly_due() -> None:
 
 
 class MainThreadProxy:
-    """Makes the main thread's calls into a library that does not survive interrupts.
+    """Makes the main thread's calls in a helper thread, while the main thread runs its handlers.
+
+    This is for a library that does not survive interrupts, and for a blocking call that can't be
+    divided into slices (see ``waits.py``).
 
     Each call has a helper thread to itself, and a call that succeeds leaves its thread for the next
     call. After an interrupt, the call continues like a request that the network has delayed. In a
@@ -346,11 +331,17 @@ class MainThreadProxy:
         self._name = name
         self._idle: _CallThread | None = None
 
-    def call(self, function: Callable[[], _T], timeout_seconds: float) -> _T:
+    def call(
+        self,
+        function: Callable[[], _T],
+        timeout_seconds: float = math.inf,
+        discard: Callable[[_T], object] = lambda _result: None,
+    ) -> _T:
         """Call a function, in a helper thread if the caller is the main thread.
 
         The main thread makes the call itself if no thread can be started, or under gevent, where a
-        helper would only be another greenlet of the main thread.
+        helper would only be another greenlet of the main thread. If an interrupt or the timeout
+        ends the wait for the helper thread, the function's result is passed to ``discard``.
 
         Raises:
             BackendUnavailableError: The helper thread has not finished in time. For example, it may
@@ -374,6 +365,9 @@ class MainThreadProxy:
             result = outcome.take()
             self._idle = thread
             return result
+        except BaseException:
+            outcome.abandon(discard)
+            raise
         finally:
             del thread  # The traceback of an exception must not keep the thread running.
 
@@ -389,6 +383,13 @@ class MainThreadProxy:
         except RuntimeError as error:
             raise_if_handlers(error)
             return None
+
+
+def call_interruptibly(
+    function: Callable[[], _T], discard: Callable[[_T], object] = lambda _result: None
+) -> _T:
+    """Make one call through a new :class:`MainThreadProxy`, whose thread ends after the call."""
+    return MainThreadProxy("fencedlock-call").call(function, discard=discard)
 
 
 def _do_nothing() -> None:
