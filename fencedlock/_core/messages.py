@@ -6,7 +6,7 @@ import re
 import sys
 
 from fencedlock._core.claims import KEPT, LOST
-from fencedlock._core.info import LockInfo
+from fencedlock._core.info import DETACHED, Holder, LockInfo
 
 _HOLDER = re.compile(r"([^/ ]+)/([0-9]+)(?:/([0-9]+)(?:/([^ ]*))?)?(?: (.+))?")
 """Matches ``Owner.holder``: the host, the process, and perhaps a thread, a task and a label."""
@@ -30,21 +30,20 @@ def who(holder: str) -> str:
     return f"pid {pid} on {host} ({shown})" if shown else f"pid {pid} on {host}"
 
 
-def holder_has_left(info: LockInfo) -> bool:
+def holder_has_left(held: LockInfo | Holder) -> bool:
     """Return True if a lock is busy although the process that it names no longer holds it."""
-    return info.detached or info.acquisition_id in (KEPT, LOST)
+    owner = held.acquisition_id or ""
+    return owner in (KEPT, LOST) or owner.startswith(DETACHED)
 
 
-def why_busy(info: LockInfo) -> str:
+def why_busy(held: LockInfo | Holder) -> str:
     """Say who holds a busy lock, or why it stays busy without a holder."""
-    holder = who(info.holder or "an unknown process")
-    if not holder_has_left(info):
+    holder = who(held.holder or "an unknown process")
+    if not holder_has_left(held):
         return f"held by {holder}"
-    if info.detached:
-        cause = "detached it"
-    else:
-        cause = "released it" if info.acquisition_id == KEPT else "lost it (lock_delay)"
-    time_left = f" for another {info.remaining:.0f} s" if info.remaining >= 1 else ""
+    causes = {KEPT: "released it", LOST: "lost it (lock_delay)"}
+    cause = causes.get(held.acquisition_id or "", "detached it")
+    time_left = f" for another {held.remaining:.0f} s" if held.remaining >= 1 else ""
     return f"kept{time_left} after {holder} {cause}"
 
 
