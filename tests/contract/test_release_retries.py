@@ -10,6 +10,7 @@ import pytest
 
 import fencedlock.asyncio
 from fencedlock._core.capabilities import Feature
+from fencedlock._core.claims import Hold
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import lifecycle
 from tests.support.fixture_types import Connect
@@ -48,6 +49,24 @@ def test_all_releases_during_an_outage_are_retried(
     eventually(lambda: not list(client.locks(name)))
 
 
+class CountedDeadline:
+    """A deadline that counts only the delays of a test, and not those of a busy machine."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._left = seconds
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+        self._left = max(0.0, self._left - seconds)
+
+    def restart(self) -> None:
+        self._left = self._seconds
+
+    def left(self) -> float:
+        return self._left
+
+
 def test_close_keeps_releasing_while_a_slow_server_responds(
     backend: LockServer,
     client: fencedlock.Client,
@@ -59,15 +78,22 @@ def test_close_keeps_releasing_while_a_slow_server_responds(
     locks = [fencedlock.RLock(f"{name}/{number}", client=leaving) for number in range(301)]
     for lock in locks:
         lock.acquire()
-    release_some, delays = leaving._state.backend.release_some, [0.7] * 4
+    release_some = leaving._state.backend.release_some
+    deadline = CountedDeadline(2.0)
+    delays = [0.7] * 4
 
-    def slowly(*arguments: Any) -> object:
-        time.sleep(delays.pop() if delays else 0)
-        return release_some(*arguments)
+    def slowly(holds: list[Hold], timeout_seconds: float) -> object:
+        delay = delays.pop() if delays else 0
+        deadline.sleep(min(delay, timeout_seconds))
+        if delay >= timeout_seconds:
+            raise fencedlock.BackendUnavailableError("the request timed out")
+        return release_some(holds, 60)
 
-    monkeypatch.setattr(lifecycle, "CLOSE_SECONDS", 2.0)
     monkeypatch.setattr(leaving._state.backend, "release_some", slowly)
-    leaving.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(lifecycle, "Deadline", lambda _seconds: deadline)
+        leaving.close()
+    assert not delays, "close() gave up on the server"
     assert not list(client.locks(name))
     first = fencedlock.RLock(locks[0].name, client=client)
     with first:

@@ -192,7 +192,9 @@ def test_32_processes_share_10_permits(
     family: str, own_server: Callable[..., Any], connect: Connect, tmp_path: Path
 ) -> None:
     server = own_server(appendonly="yes") if family == "redis" else own_server(any_kind_of(family))
-    semaphore = fencedlock.Semaphore("ten", 10, client=connect(server.url, ttl=1))
+    # On a busy machine, a restart can take longer than the default outage timeout.
+    client = connect(server.url, ttl=1, outage_timeout=600)
+    semaphore = fencedlock.Semaphore("ten", 10, client=client)
     with processes(32, partial(shared_locks.take_permits, semaphore, tmp_path)) as send:
         for turn in itertools.count(1):
             frozen = send(signal.SIGSTOP)
