@@ -13,7 +13,8 @@ BEGIN
             SELECT CAST(root AS oid) AS oid
             UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = tree.oid
         )
-        SELECT CAST(t.tgrelid AS regclass) AS name, t.tgname, CAST(t.tgfoid AS regprocedure) AS check_function
+        SELECT CAST(t.tgrelid AS regclass) AS name, t.tgname,
+            CAST(t.tgfoid AS regprocedure) AS check_function
         FROM tree JOIN pg_trigger AS t ON t.tgrelid = tree.oid
         WHERE t.tgname IN ('fencedlock_check', 'fencedlock_check_rows') AND t.tgparentid = 0
     LOOP

@@ -3,7 +3,8 @@
 -- KEYS[1] is the resource's fence, a hash with the fields token and lock. The user's keys follow.
 -- ARGV[1] is the token and ARGV[2] is its lock. ARGV[3] is the minimum time in ms that a fence
 -- lives after its last use, or 0 if the fence never expires. ARGV[4] repeats the name of the fence,
--- and the user's arguments follow. A call without arguments does nothing, and only loads the script.
+-- and the user's arguments follow. A call without arguments does nothing, and only loads the
+-- script.
 --
 -- If the client has changed KEYS[1], the guard returns the error FENCEDLOCKRENAMED.
 --
@@ -19,9 +20,15 @@ do
     if #ARGV == 0 then return end;
     if KEYS[1] ~= ARGV[4] then return redis.error_reply('FENCEDLOCKRENAMED key') end;
     local token, lock = unpack(redis.call('HMGET', KEYS[1], 'token', 'lock'));
-    if lock and lock ~= ARGV[2] then return redis.error_reply('FENCEDLOCKOTHER ' .. string.gsub(lock, '.', function(byte) return string.format('%02x', string.byte(byte)) end)) end;
+    if lock and lock ~= ARGV[2] then
+        return redis.error_reply('FENCEDLOCKOTHER ' .. string.gsub(lock, '.', function(byte)
+            return string.format('%02x', string.byte(byte))
+        end))
+    end;
     if token and not lock then return redis.error_reply('FENCEDLOCKSAMEKEY ' .. KEYS[1]) end;
-    if token and (#token > #ARGV[1] or (#token == #ARGV[1] and token > ARGV[1])) then return redis.error_reply('FENCEDLOCKSTALE ' .. token) end;
+    if token and (#token > #ARGV[1] or (#token == #ARGV[1] and token > ARGV[1])) then
+        return redis.error_reply('FENCEDLOCKSTALE ' .. token)
+    end;
     if token ~= ARGV[1] then redis.call('HSET', KEYS[1], 'token', ARGV[1], 'lock', ARGV[2]) end;
     local life_ms, left_ms = tonumber(ARGV[3]), redis.call('PTTL', KEYS[1]);
     if life_ms == 0 and left_ms >= 0 then redis.call('PERSIST', KEYS[1]) end;

@@ -20,7 +20,8 @@ local function set_lease(token, since_us, span_ms)
 end
 
 -- Returns the state of the lock as a table with these fields:
--- owner           the claim that holds the lock, or held it when the lease ended; nil after a release
+-- owner           the claim that holds the lock, or held it when the lease ended; nil after a
+--                 release
 -- token           the last token as a string, or nil
 -- issued          the last token as a number, or 0
 -- left_ms         the remaining time of the owner's lease; 0 if it has ended or there is no owner
@@ -31,7 +32,8 @@ end
 -- kind            nil, unless the name is a shared lock (see shared_lock.lua)
 local function read_lock()
   local owner, token, holder, beat, abandoned, ahead, more, kind =
-    unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned', 'ahead', 'more', 'kind'))
+    unpack(call('HMGET', lock, 'owner', 'token', 'holder', 'beat', 'abandoned',
+      'ahead', 'more', 'kind'))
   local left_ms, whole_ms = 0, 0
   if owner then
     left_ms, whole_ms = left_of_lease(token, holder, beat)

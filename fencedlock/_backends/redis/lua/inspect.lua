@@ -22,6 +22,6 @@ if was.left_ms == 0 then
   return { '', '', '', '0', 0, was.token or '', string.format('%.0f', was.ahead_us), line }
 end
 return {
-  was.owner, holder or '', was.token, count, was.left_ms, was.token, string.format('%.0f', was.ahead_us),
-  line,
+  was.owner, holder or '', was.token, count, was.left_ms, was.token,
+  string.format('%.0f', was.ahead_us), line,
 }

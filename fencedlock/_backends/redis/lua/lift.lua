@@ -14,7 +14,8 @@ local stored_format = held[5]
 if held[1] == ARGV[1] and held[2] == ARGV[3] then
   return { ok = 'lifted' }
 end
-local left_ms = held[1] == ARGV[1] and held[2] == ARGV[2] and left_of_lease(held[2], held[3], held[4]) or 0
+local left_ms = held[1] == ARGV[1] and held[2] == ARGV[2]
+  and left_of_lease(held[2], held[3], held[4]) or 0
 if left_ms <= 0 then
   return { ok = 'lost' }
 end

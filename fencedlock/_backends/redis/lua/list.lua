@@ -13,8 +13,10 @@ for _, key in ipairs(found[2]) do
   -- A released lock has two fields, and counting them takes half as long as reading any.
   if string.sub(key, -1) == '}' and redis.pcall('HLEN', key) ~= 2 then
     local held = redis.pcall('HMGET', key, 'owner', 'token', 'holder', 'beat', 'pool', 'format')
-    local is_newer = held[6] and held[6] ~= '1' -- it may be in use, and inspect.lua reports the error
-    if is_newer or held[1] and left_of_lease(held[2], held[3], held[4]) > 0 or held[5] and string.find(held[5], '^%d+ %d+ [1-9]') then
+    -- A lock in a newer format may be in use, and inspect.lua reports the error.
+    local is_newer = held[6] and held[6] ~= '1'
+    if is_newer or held[1] and left_of_lease(held[2], held[3], held[4]) > 0
+      or held[5] and string.find(held[5], '^%d+ %d+ [1-9]') then
       used[#used + 1] = key
     end
   elseif string.sub(key, -7) == '}:queue' then

@@ -32,7 +32,8 @@ local function with_advice(reply, channels)
   end
   if is_refused or string.sub(channels, 2, 2) ~= ' ' then
     -- Nobody subscribes to this channel, so the test wakes nobody.
-    is_refused = is_refused or type(redis.pcall('PUBLISH', string.sub(channels, 3) .. 'test', '')) == 'table'
+    is_refused = is_refused
+      or type(redis.pcall('PUBLISH', string.sub(channels, 3) .. 'test', '')) == 'table'
     reply.ok = reply.ok .. (is_refused and ' !1' or ' !0')
   end
   return reply

@@ -20,7 +20,8 @@ local MAX_LOOKED_AT = 100 -- the most entries that are searched for one reachabl
 -- Parses a queue entry and its waiter's last keepalive. Returns nil for a malformed
 -- entry. Otherwise returns, in this order:
 -- - the claim
--- - for how many more µs the waiter counts as alive (at most its TTL, even if the clock was set back)
+-- - for how many more µs the waiter counts as alive (at most its TTL, even if the clock was set
+--   back)
 -- - the time at which that TTL started
 -- - the waiter's TTL, floor and holder
 -- - the time at which the waiter was found missing (see awaits), or nil
@@ -29,12 +30,14 @@ local MAX_LOOKED_AT = 100 -- the most entries that are searched for one reachabl
 local function waiter(place, ticket, beat)
   local claim, span_ms, floor, holder = string.match(place, '^(%S+) (%d+) (%d+) (.*)$')
   if claim then
-    local since_us, seen, missed_us = string.match(beat or call('HGET', waiters, claim) or '', '^(%d+) (%d+) ?(%d*)$')
+    local since_us, seen, missed_us =
+      string.match(beat or call('HGET', waiters, claim) or '', '^(%d+) (%d+) ?(%d*)$')
     since_us, floor = since_us or ticket, seen or floor
     if tonumber(since_us) > now_us then
       since_us = now
     end
-    return claim, since_us - now_us + span_ms * 1000, since_us, tonumber(span_ms), floor, holder, tonumber(missed_us or '')
+    return claim, since_us - now_us + span_ms * 1000, since_us, tonumber(span_ms), floor, holder,
+      tonumber(missed_us or '')
   end
 end
 
@@ -66,7 +69,8 @@ end
 -- Publishes a message on a client's channel. If that is refused, the lock's waiters learn from the
 -- field mute that they have to poll. The field must not create a hash, which would have no TTL.
 local function publish(channels, client, message)
-  if type(redis.pcall('PUBLISH', string.sub(channels, 3) .. client, message)) == 'table' and call('EXISTS', lock) == 1 then
+  if type(redis.pcall('PUBLISH', string.sub(channels, 3) .. client, message)) == 'table'
+    and call('EXISTS', lock) == 1 then
     redis.pcall('HSET', lock, 'mute', now)
   end
 end

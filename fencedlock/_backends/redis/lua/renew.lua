@@ -22,7 +22,8 @@ end
 local held = call('HMGET', lock, 'owner', 'token', 'operation', 'holder', 'beat', 'format')
 local stored_format = held[6]
 --@include format
-local left_ms = held[1] == claim and held[2] == token and left_of_lease(token, held[4], held[5]) or 0
+local left_ms =
+  held[1] == claim and held[2] == token and left_of_lease(token, held[4], held[5]) or 0
 if left_ms <= 0 then
   return { ok = 'lost ' .. now }
 end
