@@ -19,9 +19,10 @@ import fencedlock
 from fencedlock.asyncio import FairLock, Lock, RLock
 from tests.support.async_waiting import eventually, waiting
 from tests.support.fixture_types import Connect
+from tests.support.generated_inputs import examples
 from tests.support.servers import LockServer
 
-TIMES = int(os.environ.get("FENCEDLOCK_EXAMPLES", "200"))
+TIMES = int(os.environ.get("FENCEDLOCK_EXAMPLES", examples(200)))
 LATEST_SECONDS = 5.0
 """The next waiter's timeout. A leaked hold would block that waiter for the TTL of 10 s."""
 
@@ -143,7 +144,6 @@ CASES: list[Callable[[Scene], Awaitable[None]]] = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("cls", [Lock, FairLock, RLock])
 def test_cancellation_leaves_no_holder_or_waiter_behind(

@@ -23,6 +23,8 @@ from tests.support.programs import ROOT
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually as eventually_here
 
+pytestmark = pytest.mark.server_independent
+
 TTL_SECONDS = 1.0
 
 
@@ -152,7 +154,6 @@ def _visit(lock: fencedlock.FairLock, got: list[str]) -> None:
         got.append("other")
 
 
-@pytest.mark.slow
 def test_a_loop_closed_without_shutdown_leaks_no_session_or_keys(
     client: fencedlock.Client, backend: LockServer, name: str
 ) -> None:
@@ -322,7 +323,6 @@ else:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["error", "interrupt", "stop", "kill"])
 def test_locks_become_free_however_an_asyncio_program_exits(
     how: str, client: fencedlock.Client, backend: LockServer, name: str
@@ -431,7 +431,6 @@ def test_aclose_releases_the_locks_of_busy_tasks(
             assert not client.inspect(each).locked
 
 
-@pytest.mark.slow
 def test_many_event_loops_do_not_starve_lease_renewal(
     connect: Callable[..., Any], backend: LockServer, name: str
 ) -> None:

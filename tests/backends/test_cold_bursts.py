@@ -99,7 +99,7 @@ def burst_of_tasks(client: fencedlock.Client) -> None:
 
 def for_release(kind: str, **settings: int) -> Any:
     name = "-".join([kind, *settings])
-    return pytest.param(kind, settings, marks=pytest.mark.release, id=name)
+    return pytest.param(kind, settings, marks=pytest.mark.slow, id=name)
 
 
 @pytest.mark.usefixtures("one_at_a_time")
@@ -142,7 +142,7 @@ def test_a_burst_through_the_users_client_opens_few_connections_at_a_time(
     assert max(overlaps) <= 4
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_burst_requests_the_slot_map_once(
     servers: TLSServers, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,7 +158,7 @@ def test_a_burst_requests_the_slot_map_once(
     assert len(requests) == 1
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_request_for_a_new_slot_map_does_not_wait_for_other_handshakes(
     servers: TLSServers, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,7 +171,7 @@ def test_the_request_for_a_new_slot_map_does_not_wait_for_other_handshakes(
     assert topology._ask_slots(topology._map[0].master, 30)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_monitor_does_not_connect_to_the_sentinels_during_the_first_lookup(
     servers: TLSServers, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,8 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.server_independent
+
 
 async def in_task(action: Callable[[], Any]) -> Any:
     """Call the action in a new task, and return its result."""

@@ -133,7 +133,6 @@ def test_kinds_conflict_only_while_the_name_is_in_use(actor: NewActor, name: str
         new.do(held.release)
 
 
-@pytest.mark.slow
 def test_a_waiter_with_a_smaller_limit_is_overtaken_during_a_long_hold(
     actor: NewActor, name: str
 ) -> None:

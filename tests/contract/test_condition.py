@@ -11,6 +11,8 @@ import fencedlock
 from tests.contract.contract_helpers import ALL_SERVER_KINDS
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.server_independent
+
 
 def test_wait_and_notify_work_with_a_lock(client: fencedlock.Client, name: str) -> None:
     condition, heard = threading.Condition(cast("Any", fencedlock.Lock(name, client=client))), []

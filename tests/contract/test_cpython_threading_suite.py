@@ -20,8 +20,6 @@ from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import POSTGRESQL_KINDS
 from tests.support.servers import LockServer
 
-pytestmark = pytest.mark.smoke
-
 try:
     from test import lock_tests
 except ImportError:
@@ -47,22 +45,13 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 @pytest.mark.parametrize(
     ("cls", "suite"),
     [
-        ("FairLock", "RLockTests"),
+        pytest.param("FairLock", "RLockTests", marks=pytest.mark.smoke),
         pytest.param("Semaphore", "SemaphoreTests", marks=needs_shared_locks),
-        pytest.param(
-            "BoundedSemaphore",
-            "BoundedSemaphoreTests",
-            marks=[needs_shared_locks, pytest.mark.slow],
-        ),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in (
-                ("Lock", "LockTests"),
-                ("RLock", "RLockTests"),
-                ("RLock", "ConditionTests"),
-                ("FairLock", "ConditionTests"),
-            )
-        ),
+        pytest.param("BoundedSemaphore", "BoundedSemaphoreTests", marks=needs_shared_locks),
+        ("Lock", "LockTests"),
+        ("RLock", "RLockTests"),
+        ("RLock", "ConditionTests"),
+        ("FairLock", "ConditionTests"),
     ],
 )
 def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> None:

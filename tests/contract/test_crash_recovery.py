@@ -27,10 +27,7 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
-pytestmark = [
-    pytest.mark.smoke,
-    pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc"),
-]
+pytestmark = pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
 
 
 @pytest.fixture
@@ -38,6 +35,7 @@ def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=600)
 
 
+@pytest.mark.smoke
 def test_a_non_blocking_acquire_takes_over_from_a_killed_holder(
     client: fencedlock.Client, contender: NewContender, other: Contender, name: str
 ) -> None:
@@ -103,7 +101,6 @@ os._exit(not lock.acquire())
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("proc", [[], ["--mount-proc"]])
 @pytest.mark.not_in_memory
 def test_a_holder_in_another_pid_namespace_is_not_taken_over(
@@ -148,7 +145,6 @@ def take_turns(url: str, name: str, log: Path) -> None:
             time.sleep(0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300 + KILLS)
 @pytest.mark.not_in_memory
 def test_killing_holders_preserves_exclusion_and_token_order(

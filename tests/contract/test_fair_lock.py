@@ -12,8 +12,6 @@ from tests.support.fixture_types import NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, queue_up
 
-pytestmark = pytest.mark.smoke
-
 PROMPT_SECONDS = 1.5
 """How soon a waiter gets a free lock on a busy machine. A keepalive would take 3.3 s."""
 
@@ -35,7 +33,6 @@ def kill_waiter(
     backend.wait_until_gone(waiter)
 
 
-@pytest.mark.slow
 def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
     client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
@@ -53,6 +50,7 @@ def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
     assert [owner for _, owner in sorted(served)] == queue
 
 
+@pytest.mark.smoke
 def test_waiters_are_served_in_order(
     kind: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
@@ -65,6 +63,7 @@ def test_waiters_are_served_in_order(
         each.ask("release", name)
 
 
+@pytest.mark.smoke
 def test_a_killed_waiter_delays_nobody(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
@@ -78,6 +77,7 @@ def test_a_killed_waiter_delays_nobody(
     assert time.monotonic() - released < backend.dead_waiter_seconds + PROMPT_SECONDS
 
 
+@pytest.mark.smoke
 def test_a_killed_holder_delays_by_its_remaining_lease(
     backend: LockServer, client: fencedlock.Client, kind: str, contender: NewContender, name: str
 ) -> None:

@@ -13,9 +13,8 @@ from fencedlock.errors import BackendError
 from tests.support.fixture_types import Connect
 from tests.support.proxy import LOSE, LOSE_REPLY
 
-pytestmark = pytest.mark.smoke
 
-
+@pytest.mark.smoke
 def test_a_shorter_ttl_applies_even_if_the_response_is_lost(
     remote: fencedlock.Client, client: fencedlock.Client, wire: Any, name: str
 ) -> None:
@@ -37,7 +36,6 @@ class TestRenewalsContinue:
             lock.ensure_held()
             time.sleep(0.02)
 
-    @pytest.mark.slow
     def test_renewals_continue_while_a_release_gets_no_response(
         self, connect: Connect, wire: Any, name: str
     ) -> None:

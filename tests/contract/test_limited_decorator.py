@@ -11,7 +11,7 @@ import fencedlock
 from fencedlock import Client
 from fencedlock._core.capabilities import Feature
 
-pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
+pytestmark = [pytest.mark.server_independent, pytest.mark.needs(Feature.SHARED_LOCKS)]
 
 
 def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:

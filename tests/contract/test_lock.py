@@ -14,6 +14,8 @@ from tests.support.contenders import Contender
 from tests.support.servers import LockServer
 from tests.support.waiting import collect_garbage, eventually
 
+pytestmark = pytest.mark.server_independent
+
 
 def test_another_thread_may_release(client: fencedlock.Client, other: Contender, name: str) -> None:
     lock = fencedlock.Lock(name, client=client)

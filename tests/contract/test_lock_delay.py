@@ -22,7 +22,6 @@ def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "FairLock"])
 def test_lock_delay_applies_after_a_crash_but_not_after_a_release(
     cls: str, client: fencedlock.Client, contender: NewContender, name: str
@@ -40,7 +39,6 @@ def test_lock_delay_applies_after_a_crash_but_not_after_a_release(
     lock.release()
 
 
-@pytest.mark.slow
 def test_lock_delay_applies_after_max_hold_expires(client: fencedlock.Client, name: str) -> None:
     limited = fencedlock.Lock(name, max_hold=TTL_SECONDS, client=client)
     with fencedlock.RLock(f"{name}/longer", client=client):
@@ -66,7 +64,6 @@ def test_lock_delay_does_not_extend_the_holders_deadline(
         server.thaw()
 
 
-@pytest.mark.slow
 def test_lock_delay_applies_after_an_outage(new_server: NewServer, connect: Connect) -> None:
     server = new_server()
     client = connect(server.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)

@@ -36,7 +36,6 @@ class TestMaxHold:
         assert acquired - begun < 60
         other.release()
 
-    @pytest.mark.slow
     def test_a_nested_acquire_restarts_max_hold(self, client: fencedlock.Client, name: str) -> None:
         lock = fencedlock.RLock(name, ttl=2, max_hold=2, client=client)
         with lock:

@@ -69,9 +69,9 @@ def use(request: pytest.FixtureRequest, client: Client) -> Use:
     "count",
     [
         200,
-        pytest.param(1_000, marks=pytest.mark.slow),
+        1_000,
         # This takes a minute on etcd, where each of the 20,000 requests waits for the disk.
-        pytest.param(10_000, marks=pytest.mark.release),
+        pytest.param(10_000, marks=pytest.mark.slow),
     ],
 )
 def test_a_multilock_acquires_and_releases_many_locks(

@@ -211,7 +211,7 @@ ON_REDIS_FOR_A_CHANGE = (
     every_response_lost,
     outage_from_the_release_until_expiry,
 )
-"""These columns cost most on etcd and PostgreSQL, where ``tox run -m ci`` leaves them out."""
+"""These columns cost most on etcd and PostgreSQL, where CI leaves them out."""
 
 
 @pytest.fixture
@@ -242,11 +242,10 @@ def cases() -> Iterator[Any]:
         is_redis = not kind.startswith(("etcd", "postgresql", "pgbouncer"))
         for fault in TABLE:
             is_for_release = fault in ON_REDIS_FOR_A_CHANGE and not is_redis
-            yield pytest.param(fault, kind, marks=[pytest.mark.release] if is_for_release else [])
+            yield pytest.param(fault, kind, marks=[pytest.mark.slow] if is_for_release else [])
     yield from [(forced_release, "memory"), (no_fault, "memory")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "server_kind"), list(cases()))
 def test_a_holder_is_told_if_and_only_if_its_lock_was_lost(
     fault: Callable[[Column], None], column: Column

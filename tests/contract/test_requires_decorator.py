@@ -14,6 +14,8 @@ import fencedlock
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
+pytestmark = pytest.mark.server_independent
+
 
 class TestRequires:
     def test_a_call_without_the_lock_raises_not_owned_error(

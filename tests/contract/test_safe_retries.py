@@ -398,7 +398,6 @@ def test_a_late_force_release_does_not_affect_the_next_hold(
         lock.renew()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("used", [False, True])
 def test_a_grant_received_after_its_lease_expired_is_not_used(
     used: bool,

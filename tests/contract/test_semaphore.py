@@ -22,14 +22,13 @@ from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, exit_of_statement
 from tests.support.waiting import collect_garbage, eventually
 
-pytestmark = pytest.mark.smoke
-
 
 @pytest.fixture(params=SHARED_LOCK_SERVER_KINDS)
 def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
+@pytest.mark.smoke
 def test_permits_have_the_lowest_free_slots(client: Client, name: str) -> None:
     semaphore = fencedlock.Semaphore(name, 4, client=client)
     first = semaphore.permit().__enter__()
@@ -47,6 +46,7 @@ def test_permits_have_the_lowest_free_slots(client: Client, name: str) -> None:
     eventually(lambda: not list(client.locks(name)))
 
 
+@pytest.mark.smoke
 def test_a_waiter_for_several_permits_is_not_overtaken(
     client: Client, name: str, queued: Queue
 ) -> None:
@@ -125,6 +125,7 @@ def test_a_killed_holder_or_waiter_does_not_leak_permits(
     everything.release()
 
 
+@pytest.mark.smoke
 def test_semaphore_rwlock_and_limited_work_with_asyncio(client: Client, name: str) -> None:
     semaphore = fencedlock.asyncio.Semaphore(name, 3, client=client)
     rw = fencedlock.asyncio.RWLock(f"{name}/rw", client=client)
@@ -230,7 +231,6 @@ def test_a_with_block_releases_its_own_permit(client: Client, name: str) -> None
 # Python ignores an interrupt in the destructor of a permit, which has been released by then.
 @pytest.mark.filterwarnings("ignore:Exception ignored.*ObjectOwned.__del__")
 @pytest.mark.filterwarnings("ignore:lock .* was garbage-collected while held:ResourceWarning")
-@pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["valkey"])
 def test_an_interrupted_with_block_does_not_leak_a_permit(client: Client, name: str) -> None:
     semaphore = fencedlock.BoundedSemaphore(name, 2, client=client)

@@ -25,6 +25,7 @@ from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
 pytestmark = [
+    pytest.mark.on_each_server("role"),
     pytest.mark.needs(Feature.SHARED_LOCKS),
     pytest.mark.parametrize("role", ROLES),
     pytest.mark.filterwarnings("ignore:lock .* was garbage-collected while held:ResourceWarning"),
@@ -97,7 +98,6 @@ def test_closing_the_client_releases(role: str, actor: NewActor, name: str) -> N
     assert held is not None
 
 
-@pytest.mark.slow
 def test_a_lock_held_past_its_time_limit_is_lost(role: str, actor: NewActor, name: str) -> None:
     holder = actor()
     held = holder.take(role, name, ttl=2, max_hold=2)
@@ -157,7 +157,6 @@ def test_another_kind_of_lock_takes_over_from_a_killed_holder(
     assert successor.take(other_kind, name, 0) is not None
 
 
-@pytest.mark.slow
 @pytest.mark.not_in_memory
 def test_a_name_is_free_after_a_dead_holders_ttl_and_lock_delay(
     role: str, backend: LockServer, actor: NewActor, name: str
@@ -175,7 +174,6 @@ def test_a_name_is_free_after_a_dead_holders_ttl_and_lock_delay(
     assert time.monotonic() > began_at + 2.9
 
 
-@pytest.mark.slow
 @pytest.mark.not_in_memory
 @pytest.mark.parametrize("fate", [LOSE, LOSE_REPLY])
 def test_a_lost_packet_leaves_nothing_held(

@@ -149,7 +149,7 @@ def move(old_url: str, new_url: str, shop: Shop) -> None:
     assert all(counts[name] >= 1 + WRITERS for name in shop.names)
 
 
-@pytest.mark.parametrize("orders", [10, pytest.param(1000, marks=pytest.mark.release)])
+@pytest.mark.parametrize("orders", [10, pytest.param(1000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("direction", ["redis-etcd", "etcd-postgresql", "postgresql-redis"])
 def test_a_move_loses_no_update_and_rejects_paused_old_holders(
     direction: str, orders: int, server_of: ServerOf, database: str, name: str

@@ -35,8 +35,6 @@ DATABASES = {
 }
 """The pages that tell the reader to have a database server, with an empty database ``shop``."""
 
-EVERYDAY = {"README.md", "docs/quickstart.rst", "docs/tutorial.rst"}
-
 pytestmark = pytest.mark.skipif(
     not DOCS.exists(), reason="the documentation is not here: run the tests of a clone"
 )
@@ -67,12 +65,7 @@ def variables_for(kind: str, server: DatabaseServer, home: Path) -> dict[str, st
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name_of(page), marks=[] if name_of(page) in EVERYDAY else [pytest.mark.slow])
-        for page in all_pages()
-        if program_of(page) or commands_of(page)
-    ],
+    "name", [name_of(page) for page in all_pages() if program_of(page) or commands_of(page)]
 )
 @pytest.mark.fencedlock("shop")
 def test_the_code_blocks_of_a_page_run(

@@ -25,7 +25,6 @@ PYTHON = shlex.quote(sys.executable)
 StartHost = Callable[[str], Any]
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here"),
     pytest.mark.skipif(sys.platform == "win32", reason="fencedlock run needs POSIX signals"),
 ]

@@ -36,7 +36,6 @@ def provider(key):
 
 pytest.importorskip("fastapi", reason="fastapi is not installed")
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here"),
 ]
 
@@ -127,6 +126,7 @@ def start(module: Path) -> Iterator[Callable[[], Service]]:
         service.stop()
 
 
+@pytest.mark.slow
 def test_concurrent_requests_charge_each_order_once(
     start: Callable[[], Service], module: Path
 ) -> None:
@@ -139,6 +139,7 @@ def test_concurrent_requests_charge_each_order_once(
     assert sorted(charges(module.parent)) == ["order-1", "order-2", "order-3"]
 
 
+@pytest.mark.slow
 def test_a_login_may_leave_its_transaction_open(start: Callable[[], Service], module: Path) -> None:
     edit(module, "session.commit()  # frees", "session.connection()  # keeps")
     service = start()
@@ -146,6 +147,7 @@ def test_a_login_may_leave_its_transaction_open(start: Callable[[], Service], mo
     assert service.pay().status_code == 400
 
 
+@pytest.mark.slow
 def test_a_busy_lock_gives_423_but_only_after_a_login(
     start: Callable[[], Service], client: fencedlock.Client
 ) -> None:
@@ -177,6 +179,7 @@ def test_a_worker_that_freezes_during_the_charge_cannot_write(
     eventually(lambda: frozen.said().count("was lost") == 1)
 
 
+@pytest.mark.slow
 def test_the_locks_can_be_in_redis_and_its_outage_gives_503(
     start: Callable[[], Service], module: Path, own_server: Callable[..., Any]
 ) -> None:
@@ -192,6 +195,7 @@ def test_the_locks_can_be_in_redis_and_its_outage_gives_503(
     assert service.pay(2).status_code == 503
 
 
+@pytest.mark.slow
 def test_the_own_dependency_responds_with_409(
     start: Callable[[], Service], module: Path, client: fencedlock.Client
 ) -> None:

@@ -157,7 +157,6 @@ only_django = pytest.mark.parametrize("project", ["clone-django"], indirect=True
 only_alembic = pytest.mark.parametrize("project", ["clone-alembic"], indirect=True)
 
 
-@pytest.mark.slow
 def test_one_worker_migrates_and_each_worker_gets_a_clone(project: Project) -> None:
     assert " 4 passed in" in project.run("-n4 --dist=each", ONE_TEST.format(workers=4))
     assert len(project.noted("migrated")) == 1
@@ -165,7 +164,7 @@ def test_one_worker_migrates_and_each_worker_gets_a_clone(project: Project) -> N
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_run_without_xdist_replaces_the_databases_of_a_killed_run(project: Project) -> None:
     killed = project.start("", ONE_TEST.format(workers=2))
     eventually(lambda: project.noted("used"))
@@ -177,7 +176,7 @@ def test_a_run_without_xdist_replaces_the_databases_of_a_killed_run(project: Pro
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_concurrent_runs_get_different_databases(project: Project) -> None:
     first = project.start("", ONE_TEST.format(workers=2))
     eventually(lambda: project.noted("used"))
@@ -187,7 +186,7 @@ def test_concurrent_runs_get_different_databases(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["maker", "other"])
 def test_a_killed_worker_is_replaced(project: Project, victim: str) -> None:
     tests = f"""
@@ -206,7 +205,7 @@ def test_a_killed_worker_is_replaced(project: Project, victim: str) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_failed_migration_is_reported_and_leaves_no_database(project: Project) -> None:
     (project.folder / "broken").touch()
     output = project.run("-n2 --dist=each")
@@ -215,7 +214,7 @@ def test_a_failed_migration_is_reported_and_leaves_no_database(project: Project)
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_a_test_that_is_rerun_keeps_its_clone(project: Project) -> None:
     tests = """
         def test_flaky(database, request): assert request.node.execution_count == 2
@@ -226,7 +225,7 @@ def test_a_test_that_is_rerun_keeps_its_clone(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @only_django
 @pytest.mark.parametrize("cloned", [["default"], ["default", "archive"]], ids="+".join)
 def test_django_test_cases_work_with_several_databases(project: Project, cloned: list[str]) -> None:
@@ -269,7 +268,7 @@ def test_django_test_cases_work_with_several_databases(project: Project, cloned:
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @only_django
 def test_django_can_use_a_connection_pool(project: Project) -> None:
     pytest.importorskip("psycopg_pool")
@@ -279,7 +278,7 @@ def test_django_can_use_a_connection_pool(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @only_django
 def test_reuse_db_keeps_the_clone_and_does_not_migrate_again(project: Project) -> None:
     for options in ("--reuse-db --create-db", "--reuse-db"):
@@ -288,7 +287,7 @@ def test_reuse_db_keeps_the_clone_and_does_not_migrate_again(project: Project) -
         assert project.databases_left() == ["test_shop_0"]
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @only_django
 def test_no_migrations_runs_no_migration(project: Project) -> None:
     tests = """
@@ -300,7 +299,7 @@ def test_no_migrations_runs_no_migration(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @only_alembic
 def test_an_env_py_with_its_own_url_cannot_migrate_the_real_database(project: Project) -> None:
     own_url = f"config = context.config; config.set_main_option('sqlalchemy.url', '{URL}')"
@@ -309,7 +308,7 @@ def test_an_env_py_with_its_own_url_cannot_migrate_the_real_database(project: Pr
     assert project.databases_left() == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @only_alembic
 def test_an_env_py_may_leave_a_connection_open(project: Project) -> None:
     project.replace("migrations/env.py", "pool.NullPool,\n    )", "pool.QueuePool,\n    )")

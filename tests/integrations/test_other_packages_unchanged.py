@@ -19,8 +19,6 @@ from tests.support.fixture_types import ServerOf
 from tests.support.programs import PATIENCE_SECONDS, ROOT
 from tests.support.servers import RedisServer
 
-pytestmark = pytest.mark.slow  # tox.ini adds this file to the environment "ci".
-
 
 @pytest.fixture
 def postgresql_url(server_of: ServerOf) -> str:

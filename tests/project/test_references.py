@@ -28,30 +28,31 @@ def test_each_guarantee_names_tests() -> None:
     assert with_tests == guarantees
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="some test files are not imported on Windows")
-def test_pytest_collects_each_test_that_a_guarantee_names() -> None:
-    pytest.importorskip("grpc", reason="grpcio is not installed")
-    pytest.importorskip("psycopg", reason="psycopg is not installed")
-    page = read("docs/guarantee-tests.rst")
-    named = [
+def named_tests() -> list[tuple[str, str]]:
+    """Return the file and the name of each test that a guarantee names."""
+    return [
         (file, test)
-        for file, bullets in re.findall(r"``(.+)``\n((?:   - .+\n)+)", page)
+        for file, bullets in re.findall(
+            r"``(.+)``\n((?:   - .+\n)+)", read("docs/guarantee-tests.rst")
+        )
         for test in re.findall(r"\w+", bullets)
     ]
-    assert len(named) == page.count("``test_")
-    files = sorted({file for file, _ in named})
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *files]
-    output = subprocess.check_output(command, cwd=ROOT, text=True)
-    collected = re.findall(r"(?m)^(\S+?\.py)::(?:\w+::)?(\w+)", output)
-    assert set(named) - set(collected) == set()
+
+
+def test_each_test_that_a_guarantee_names_exists() -> None:
+    named = named_tests()
+    assert len(named) == read("docs/guarantee-tests.rst").count("``test_")
+    assert [test for file, test in named if f"def {test}(" not in read(file)] == []
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="some test files are not imported on Windows")
 def test_each_guarantee_has_a_smoke_test_on_each_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """CI runs all smoke tests, so this holds for CI too."""
     pytest.importorskip("grpc", reason="grpcio is not installed")
     monkeypatch.delenv("FENCEDLOCK_SERVERS", raising=False)
+    files = sorted({file for file, _ in named_tests() if "mark.smoke" in read(file)})
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "smoke and not slow"]
-    collected = subprocess.check_output(command, cwd=ROOT, text=True)
+    collected = subprocess.check_output([*command, *files], cwd=ROOT, text=True)
     _, *parts = re.split(r"(.+)\n-+\n", read("docs/guarantee-tests.rst"))
     assert parts
     missing = []

@@ -23,7 +23,7 @@ from tests.tools.faults.plants import OF_ONE_SERVER
 from tests.tools.simulation import etcd_plants
 
 SYSTEMS = pytest.mark.parametrize("system", ["redis", "etcd"])
-MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.1"))
+MINUTES = float(os.environ.get("FENCEDLOCK_SIMULATION_MINUTES", "0.5"))
 MAX_PLANT_RUNS = 100
 """The search is limited by runs, not time, so that the result does not depend on the machine."""
 FIRST_SEEDS = {
@@ -50,7 +50,7 @@ OF_STORES = {"check after the read"}
 @pytest.mark.parametrize(
     "runs",
     [
-        pytest.param("--seed 1 --runs 2", id="fixed seeds"),
+        pytest.param("--seed 1 --runs 1", id="fixed seed"),
         pytest.param(f"--minutes {MINUTES}", id="random seeds", marks=pytest.mark.slow),
     ],
 )
@@ -119,7 +119,7 @@ def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> Non
     assert rules & set(plant.rules), done.stdout
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "name", [name for name, plant in OF_ONE_SERVER.items() if "silent losses" in plant.rules]

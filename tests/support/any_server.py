@@ -31,8 +31,8 @@ _numbers = itertools.count(1)
 
 
 def for_release(*kinds: str) -> list[Any]:
-    """Return these kinds of server as parameters that ``tox run -m ci`` leaves out."""
-    return [pytest.param(kind, marks=pytest.mark.release) for kind in kinds]
+    """Return these kinds of server as parameters that only the release checks use."""
+    return [pytest.param(kind, marks=pytest.mark.slow) for kind in kinds]
 
 
 def contract_kinds_and(*others: str) -> list[Any]:

@@ -1,7 +1,8 @@
 """Applies the markers that depend on a test's parameters. pyproject.toml describes all markers.
 
 Tests are selected only by pytest's own means: paths, ``-m`` and ``-k``. This plugin drops the cases
-that a backend cannot run, and marks the cases that mostly repeat other cases as ``slow``.
+that a backend cannot run, and marks the cases that mostly repeat other cases as ``slow``, which
+leaves them to the release checks.
 """
 
 from __future__ import annotations
@@ -46,9 +47,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = [item for item in items if _is_possible(item)]
     cases_by_test = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("release"):
-            item.add_marker("slow")
-        elif not item.get_closest_marker("slow"):
+        if not item.get_closest_marker("slow"):
             cases_by_test[item.nodeid.partition("[")[0]].append(item)
     for cases in cases_by_test.values():
         for case in set(cases) - set(_representative_cases(cases)):
@@ -74,15 +73,31 @@ def _representative_cases(cases: list[pytest.Item]) -> list[pytest.Item]:
     They use the main servers if possible. All cases of a test without a server are returned.
     """
     cases = [case for case in cases if _values(case).get("server_kind") in MAIN_SERVERS] or cases
+    if cases[0].get_closest_marker("server_independent"):
+        cases = [case for case in cases if _server(case) in ("valkey", "redis")] or cases
     if not {"_servers", "own_server"}.intersection(cases[0].fixturenames):  # type: ignore[attr-defined]
         return cases
+    coverage = {case: _coverage(case) for case in cases}
+    missing = set().union(*coverage.values())
     kept = []
-    missing = {value for case in cases for value in _values(case).items()}
     while missing:
-        best = max(cases, key=lambda case: len(missing & _values(case).items()))
+        best = max(cases, key=lambda case: len(missing & coverage[case]))
         kept.append(best)
-        missing -= _values(best).items()
+        missing -= coverage[best]
     return kept or cases
+
+
+def _coverage(case: pytest.Item) -> set[str]:
+    """Return what a case tries: each value, and for ``on_each_server`` the value on its server."""
+    values = _values(case)
+    paired = {name for mark in case.iter_markers("on_each_server") for name in mark.args}
+    alone = {f"{name}={value}" for name, value in values.items()}
+    return alone | {f"{name}={values[name]} on {_server(case)}" for name in paired & values.keys()}
+
+
+def _server(case: pytest.Item) -> str | None:
+    values = _values(case)
+    return values.get("server_kind") or values.get("family")
 
 
 def _values(case: pytest.Item) -> dict[str, str]:

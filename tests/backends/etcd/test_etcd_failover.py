@@ -65,7 +65,6 @@ def test_doctor_reports_an_unavailable_cluster_member(
     assert capsys.readouterr().out.count("a member of the cluster is unavailable") == 1
 
 
-@pytest.mark.slow
 def test_a_read_during_an_election_returns_once_there_is_a_leader(
     cluster: EtcdCluster, connect: Connect, name: str
 ) -> None:
@@ -78,7 +77,6 @@ def test_a_read_during_an_election_returns_once_there_is_a_leader(
         assert client.inspect(name).locked
 
 
-@pytest.mark.slow
 def test_read_with_leases_retries_after_a_leader_change(
     cluster: EtcdCluster,
 ) -> None:
@@ -104,7 +102,6 @@ def test_read_with_leases_retries_after_a_leader_change(
     connections.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("harm", ["kill", "freeze"])
 def test_mutual_exclusion_survives_a_killed_or_frozen_leader(
     harm: str, cluster: EtcdCluster, connect: Connect, contender: NewContender, tmp_path: Path
@@ -137,7 +134,6 @@ def test_mutual_exclusion_survives_a_killed_or_frozen_leader(
     holds.check()
 
 
-@pytest.mark.slow
 def test_without_a_majority_locks_are_lost_and_waiters_raise_in_time(
     cluster: EtcdCluster, connect: Connect
 ) -> None:

@@ -20,8 +20,6 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.waiting import eventually, queue_up, reaches
 
-pytestmark = pytest.mark.slow
-
 NEVER = "connect_timeout=3600"
 """With this option, a client that waits for an unresponsive host fails the test on any machine."""
 

@@ -58,7 +58,6 @@ def is_monitored(server: RedisServer) -> bool:
         return any(each["name"].startswith("sentinel-") for each in raw.client_list())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [kill, freeze, fail_over])
 def test_a_holder_and_a_waiter_survive_a_failover_within_the_lease(
     fault: Callable[[SentinelService], None],
@@ -95,7 +94,6 @@ def test_a_holder_and_a_waiter_survive_a_failover_within_the_lease(
         pass
 
 
-@pytest.mark.slow
 def test_release_of_an_unreplicated_hold_raises_lock_lost_error(
     service: SentinelService, connect: Connect
 ) -> None:
@@ -126,7 +124,6 @@ def test_release_of_an_unreplicated_hold_raises_lock_lost_error(
         assert third > token, "a token was repeated"
 
 
-@pytest.mark.slow
 def test_an_outdated_sentinel_is_ignored(service: SentinelService, connect: Connect) -> None:
     behind = service.sentinels[2]
     with fencedlock.RLock("x", client=connect(service.url)):
@@ -238,7 +235,6 @@ def test_the_master_and_the_sentinels_have_separate_passwords(
     assert "other" not in repr(client)
 
 
-@pytest.mark.slow
 def test_reconfigured_sentinels_are_trusted_after_a_delay(
     service: SentinelService, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -305,7 +301,6 @@ def test_the_doctor_compares_the_failover_time_with_the_ttl(
     assert "set ttl to more than" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_the_doctor_reports_why_no_failover_is_possible(
     service: SentinelService, capsys: pytest.CaptureFixture[str]
 ) -> None:
