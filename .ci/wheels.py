@@ -3,7 +3,7 @@
 Also check that no version marker leaves out a package that has wheels by now, and that uv gives the
 old protobuf only to the extra ``etcd3``.
 
-Usage: ``tox run -e wheels``. This only resolves the dependencies. It installs and runs nothing.
+``tox run -e package`` runs this script. It only resolves the dependencies, and installs nothing.
 """
 
 import re
@@ -72,10 +72,8 @@ def check(target: Target) -> None:
     check_newest(target, *package)
     check_newest(target, "-", requirements="tox")
     # tox.ini tells pip to prefer wheels, and chooses the group.
-    group = "test-portable" if is_musl else "test"
-    # These have no wheels for musl, but leave out their C extensions if there is no compiler.
-    sources = ["--no-binary=pymongo", "--no-binary=zope-interface"] if is_musl else []
-    resolve(target, "--only-binary=:all:", *sources, *package, f"--group={group}")
+    group = "test-tools" if is_musl else "test"
+    resolve(target, "--only-binary=:all:", *package, "--extra=postgresql", f"--group={group}")
 
 
 def stale_markers() -> Iterator[str]:

@@ -1,5 +1,4 @@
-# Runs the checks, and all tests that are not slow. .ci/run runs slow tests too, but needs root.
-# weekly.yml runs everything.
+# The first two levels of checks in CONTRIBUTING.md. weekly.yml runs the third.
 name: ci
 on:
   push:
@@ -10,8 +9,8 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
-  test:
-    name: test (${{ matrix.os }}, ${{ matrix.python }})
+  smoke:
+    name: smoke (${{ matrix.os }}, ${{ matrix.python }})
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     permissions:
@@ -32,23 +31,24 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install tox
-      - run: python -m tox run -e ${{ matrix.python == '3.14t' && 'py314t' || 'full' }} -- -m "not slow" --hypothesis-profile=brief
-  check:
-    name: ${{ matrix.environment }}
+      - run: python -m tox run -e ${{ matrix.python == '3.14t' && 'py314t' || 'py' }}
+  ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60
     permissions:
       contents: read
-    strategy:
-      fail-fast: false
-      matrix:
-        environment: [lint, types, docs]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: python -m pip install tox
-      - run: python -m tox run -e ${{ matrix.environment }}
+          python-version: |
+            3.15
+            3.11
+      # For the servers that Ubuntu does not have.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      # The packages and the network namespaces need root.
+      - run: sudo env "PATH=$PATH" CI=true .ci/run

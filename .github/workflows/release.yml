@@ -17,7 +17,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: python -m pip install build tox && python -m build
+      - run: python -m pip install tox && python -m tox run -e package
       - run: test -f "dist/fencedlock-${GITHUB_REF_NAME#v}.tar.gz"
       - uses: actions/upload-artifact@v4
         with:

@@ -1,4 +1,4 @@
-# Runs "tox run -m release", which takes too long for each change. Start it by hand before a release.
+# The release checks, which take too long for each change. Start them by hand before a release.
 name: weekly
 on:
   schedule:
@@ -17,7 +17,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # The last one runs tox.
           python-version: |
             3.15
             3.14t

@@ -1,1 +1,1 @@
-"""Programs that examine the library but are not tests. CONTRIBUTING.md lists them."""
+"""Programs that examine the library but are not tests."""
