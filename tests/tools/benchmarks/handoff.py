@@ -12,11 +12,10 @@ from multiprocessing.synchronize import Barrier
 from tests.tools.benchmarks.contestants import Lock
 from tests.tools.benchmarks.peers import MODULES
 
-# With spawn, the imports of 32 processes would take longer than their measurement.
 forkserver = multiprocessing.get_context("forkserver")
-forkserver.set_forkserver_preload(
-    [__name__, "tests.tools.benchmarks.servers", "grpc", *MODULES.values()]
-)
+
+PRELOADED = [__name__, "tests.tools.benchmarks.servers", "grpc", *MODULES.values()]
+"""Otherwise the imports of 32 processes would take longer than their measurement."""
 
 WARM_UP_SECONDS = 0.3
 """A client connects for notifications when it first has to wait, which should not be measured."""
@@ -32,6 +31,8 @@ class Run:
 
 def among_processes(make: Callable[[], Lock], processes: int, seconds: float) -> Run:
     """Run processes that each make a lock and contend for it. The warm-up is not measured."""
+    # Not at the top, because the import of tests.support.contenders replaces this list.
+    forkserver.set_forkserver_preload(PRELOADED)
     barrier = forkserver.Barrier(processes)
     results = []
     for _ in range(processes):
