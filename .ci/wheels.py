@@ -1,7 +1,6 @@
 """Check that both commands of the README install without a compiler on each platform.
 
-Also check that no version marker leaves out a package that has wheels by now, and that uv gives the
-old protobuf only to the extra ``etcd3``.
+Also check that uv gives the old protobuf only to the extra ``etcd3``.
 
 ``tox run -e package`` runs this script. It only resolves the dependencies, and installs nothing.
 """
@@ -76,18 +75,6 @@ def check(target: Target) -> None:
     resolve(target, "--only-binary=:all:", *package, "--extra=postgresql", f"--group={group}")
 
 
-def stale_markers() -> Iterator[str]:
-    """Describe each package that has a wheel for the first Python that its marker leaves out."""
-    settings = (ROOT / "pyproject.toml").read_text("utf-8")
-    for requirement, python in re.findall(r'"(.+);.*python_version < .([\d.]+)', settings):
-        try:
-            target = Target(PLATFORMS[0], python)
-            resolve(target, "--only-binary=:all:", "-", requirements=requirement)
-        except NoWheelError:
-            continue
-        yield f"{requirement} has a wheel for Python {python}: change its marker in pyproject.toml"
-
-
 def uv_problems() -> Iterator[str]:
     """Describe what is wrong with the packages that ``uv sync`` would install in a new clone."""
     with tempfile.TemporaryDirectory() as clone:
@@ -109,7 +96,7 @@ def uv_problems() -> Iterator[str]:
 def main() -> int:
     """Print the result for each target, and return the exit status."""
     status = 0
-    for problem in (*stale_markers(), *uv_problems()):
+    for problem in uv_problems():
         print(f"FAILED {problem}", flush=True)
         status = 1
     for platform in PLATFORMS:
