@@ -109,7 +109,7 @@ def test_release_of_an_unreplicated_hold_raises_lock_lost_error(
     for server in replicas:
         server.freeze()
     with before.client() as raw:
-        raw.client_kill_filter(_type="replica")
+        raw.execute_command("CLIENT KILL TYPE replica")  # redis-py 5.0 rejects this type
     lock.acquire()
     token = lock.token
     before.kill()
