@@ -301,6 +301,21 @@ class TestLatePackets:
             assert fencedlock.FairLock(name, client=remote).token == token
         self.next_hold_is_untouched(backend, client, wire, name)
 
+    def test_a_late_renewal_does_not_shorten_a_later_lease(
+        self, client: fencedlock.Client, connect: Connect, wire: Any, name: str
+    ) -> None:
+        """The request arrives before its timeout, so only its operation number shows its age."""
+        lock = fencedlock.FairLock(name, client=connect(wire.url, ttl=60, socket_timeout=15))
+        with lock:
+            wire.rule = lambda request: (
+                HOLD_AND_CUT if not wire.held and wire.is_call(request, "renew") else None
+            )
+            lock.renew(ttl=90)
+            lock.renew(ttl=600)
+            assert wire.held
+            wire.deliver()
+            assert client.inspect(name).remaining > 300
+
     def test_a_late_release_has_no_effect(
         self,
         backend: LockServer,

@@ -15,8 +15,6 @@ from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.mongodb import MongoFence
 from tests.fencing.stores import Database
 
-pytestmark = pytest.mark.slow
-
 OLD, NEW = FencingToken("$a", 2**60), FencingToken("$a", 2**60 + 1)
 
 

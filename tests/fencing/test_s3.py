@@ -16,8 +16,6 @@ from tests.fencing.stores import Database
 from tests.support.databases import s3_client
 from tests.support.proxy import LOSE, Proxy
 
-pytestmark = pytest.mark.slow
-
 OLD, NEW = FencingToken("a", 5), FencingToken("a", 6)
 
 
@@ -53,6 +51,7 @@ def test_update_fails_if_a_newer_token_is_checked_concurrently(fence: S3Fence) -
         fence.update(NEW, lambda _: fence.check(FencingToken("a", 7)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attempts", "later"), [(1, 0), (2, 0), (2, RECENT - 1), (1, RECENT)])
 def test_an_update_with_a_lost_response_is_applied_exactly_once(
     attempts: int, later: int, fence: S3Fence, database: Database
