@@ -14,17 +14,17 @@ import pytest
 from tests.support.servers import RedisServer
 
 METHODS = multiprocessing.get_all_start_methods()
-# The workers of spawn and forkserver inherit their settings in the same way.
-CASES = {
-    each: pytest.param(
-        each, marks=[pytest.mark.slow] if each == "spawn" and len(METHODS) > 1 else []
-    )
-    for each in METHODS
-}
-every_method = pytest.mark.parametrize("method", list(CASES.values()))
-without_fork = pytest.mark.parametrize(
-    "method", [CASES[each] for each in METHODS if each != "fork"]
-)
+
+
+def with_methods(methods: list[str]) -> pytest.MarkDecorator:
+    """CI leaves out spawn where it can use forkserver, whose workers inherit in the same way."""
+    spawn = pytest.param("spawn", marks=[pytest.mark.slow] if "forkserver" in methods else [])
+    cases = [spawn if method == "spawn" else method for method in methods]
+    return pytest.mark.parametrize("method", cases)
+
+
+every_method = with_methods(METHODS)
+without_fork = with_methods([each for each in METHODS if each != "fork"])
 needs_interpreter_pool = pytest.mark.skipif(
     sys.version_info < (3, 14), reason="InterpreterPoolExecutor is new in Python 3.14"
 )

@@ -149,9 +149,7 @@ def test_shared_lock_guarantees_hold_under_combined_faults(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "kind", ["postgresql", *for_release("pgbouncer", "postgresql-sync", "postgresql-async")]
-)
+@pytest.mark.parametrize("kind", ["postgresql", "pgbouncer", "postgresql-sync", "postgresql-async"])
 def test_shared_lock_guarantees_hold_under_combined_faults_on_postgresql(
     kind: str, run: Callable[..., Report]
 ) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Callable
 import pytest
 
 from fencedlock._backends.postgresql.schema import DDL
-from tests.support.any_server import for_release
 from tests.tools.faults import new_names
 from tests.tools.faults.new_names import WINDOW_SECONDS, Schedule, Usage
 from tests.tools.faults.run import Report
@@ -50,7 +49,7 @@ def test_the_life_of_a_row_on_postgresql_can_be_shortened() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("kind", ["valkey", *for_release("cluster", "postgresql")])
+@pytest.mark.parametrize("kind", ["valkey", "cluster", "postgresql"])
 def test_a_run_uses_names_again_after_their_records_have_expired(
     kind: str, run: Callable[..., Report]
 ) -> None:

@@ -187,7 +187,7 @@ def processes(count: int, work: Callable[[], None]) -> Iterator[Callable[[int], 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300 + GRANTS / 100)
-@pytest.mark.parametrize("family", ["redis", *for_release("postgresql")])
+@pytest.mark.parametrize("family", ["redis", "postgresql"])
 def test_32_processes_share_10_permits(
     family: str, own_server: Callable[..., Any], connect: Connect, tmp_path: Path
 ) -> None:
