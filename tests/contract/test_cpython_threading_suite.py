@@ -82,7 +82,10 @@ def _fill_in(suite: str, make: Callable[..., Any]) -> type[unittest.TestCase]:
         if suite != "ConditionTests"
         else {"condtype": staticmethod(lambda lock=None: threading.Condition(lock or make()))}
     )
-    return type(suite, (getattr(lock_tests, suite),), hole)
+    # CPython's setUp and tearDown compare the threads of the process, but assert nothing. After any
+    # change, they collect the garbage 300 times, which takes minutes late in a long run.
+    no_comparison = {"setUp": lambda _: None, "tearDown": lambda _: None}
+    return type(suite, (getattr(lock_tests, suite),), {**hole, **no_comparison})
 
 
 def _threading_fails_too(suite: str, cls: str, method: str) -> bool:
