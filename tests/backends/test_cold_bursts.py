@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -143,19 +142,21 @@ def test_a_burst_through_the_users_client_opens_few_connections_at_a_time(
 
 
 @pytest.mark.slow
-def test_a_burst_requests_the_slot_map_once(
+def test_one_caller_of_a_burst_requests_the_first_slot_map(
     servers: TLSServers, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    requests: Counter[int] = Counter()
+    """On a busy machine, a request may time out later, and its caller then refreshes the map."""
+    threads: set[int] = set()
     ask_slots = Topology._ask_slots
 
     def ask_and_count(topology: Topology, *arguments: Any) -> Any:
-        requests[threading.get_ident()] += 1
+        if not topology._map:
+            threads.add(threading.get_ident())
         return ask_slots(topology, *arguments)
 
     monkeypatch.setattr(Topology, "_ask_slots", ask_and_count)
     burst_of_threads(connect(servers.cluster().url, socket_timeout=60))
-    assert len(requests) == 1
+    assert len(threads) == 1
 
 
 @pytest.mark.slow
