@@ -11,7 +11,6 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.etcd import connections as calls
-from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.keys import lock_keys
 from fencedlock._backends.etcd.messages import messages
 from tests.backends.etcd.internals import add_dead_waiters, session_of
@@ -107,6 +106,7 @@ def test_300_waiters_share_one_stream_two_leases_and_one_connection(
     for each in names:
         assert holding.ask("acquire", each)
     of_other_tests = connections_to(backend.port)  # they share the server and this process
+    leases = set(backend.ctl("lease", "list").split()[3:])
     crowd = connect(backend.url, ttl=60)
     before = threading.enumerate()
     waiters = [
@@ -123,11 +123,11 @@ def test_300_waiters_share_one_stream_two_leases_and_one_connection(
     eventually(lambda: len(connections_to(backend.port) - of_other_tests) == 1)
     assert len(crowd._state.backend.connections._channels) == 1  # type: ignore[attr-defined]
     eventually(lambda: len(session_of(crowd).connections._streams) == 1)
-    # One lease is for the waiting entries, and one for the holds that they will become. The server
-    # may have more, because a join that times out on a busy machine is cut off with a leased key.
-    states = [claim_state_of(claim) for claim in crowd._state.registered_claims()]
-    eventually(lambda: len({state.waiter_lease for state in states}) == 1)
-    assert len({state.lease for state in states}) == 1
+    # One lease is for the waiting entries, and one for the holds that they will become. A join
+    # that times out on a busy machine also creates a lease that the whole namespace shares.
+    added = set(backend.ctl("lease", "list").split()[3:]) - leases
+    shared = {f"{lease.id:016x}" for lease in session_of(crowd).leases._shared.values()}
+    assert len(added - shared) == 2
 
     def ours() -> set[str]:
         return {
