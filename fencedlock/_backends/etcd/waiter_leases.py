@@ -6,6 +6,8 @@ entry, and that moves the entry to the lease for holds. A waiter whose lease has
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from fencedlock._backends.etcd.connections import LEASE_GRANT, Connections, call_under
 from fencedlock._backends.etcd.messages import messages
 from fencedlock._core.claims import Claim, client_id_of
@@ -58,36 +60,47 @@ class WaiterLeases:
 
     def fresh(self, claim: Claim, max_age_seconds: float) -> WaiterLease | None:
         """Return the lease for this claim if it was renewed recently enough. No I/O."""
-        lease = self._by_sender.get(client_id_of(claim.id))
-        now = now_seconds()
-        if lease is None or lease.is_over(now) or now >= lease.renewed_at + max_age_seconds:
-            return None
-        return lease
+        return self._renewed_after(claim, now_seconds() - max_age_seconds)
 
     def obtain(
         self, claim: Claim, give_up_at: float, max_age_seconds: float = RECENT_SECONDS
     ) -> WaiterLease:
         """Return the lease for this claim, renewed or replaced if needed. Raises BackendError."""
-
-        def renew_or_replace() -> WaiterLease:
-            return self.fresh(claim, max_age_seconds) or self._renew(claim, give_up_at)
-
-        return self.fresh(claim, max_age_seconds) or call_under(
-            self._mutex, give_up_at - now_seconds(), "the renewal of a lease", renew_or_replace
-        )
+        return self._fresh_or(self._renew, claim, give_up_at, max_age_seconds)
 
     def obtain_without_renewal(self, claim: Claim, give_up_at: float) -> WaiterLease:
         """Return a lease that lasts until a keepalive has renewed it. Raises BackendError.
 
         If the current lease is too old for that, it is replaced.
         """
+        return self._fresh_or(self._replace, claim, give_up_at, JOIN_SECONDS)
 
-        def replace() -> WaiterLease:
-            return self.fresh(claim, JOIN_SECONDS) or self._replace(claim, give_up_at)
+    def _fresh_or(
+        self,
+        request: Callable[[Claim, float], WaiterLease],
+        claim: Claim,
+        give_up_at: float,
+        max_age_seconds: float,
+    ) -> WaiterLease:
+        """Return the lease for this claim if it is fresh, and otherwise the result of ``request``.
 
-        return self.fresh(claim, JOIN_SECONDS) or call_under(
-            self._mutex, give_up_at - now_seconds(), "the renewal of a lease", replace
+        The age is measured at the beginning of this call. Otherwise a request that takes longer
+        than ``max_age_seconds`` would be repeated by each of the threads that have waited for it.
+        """
+        since = now_seconds() - max_age_seconds
+
+        def share_or_request() -> WaiterLease:
+            return self._renewed_after(claim, since) or request(claim, give_up_at)
+
+        return self._renewed_after(claim, since) or call_under(
+            self._mutex, give_up_at - now_seconds(), "the renewal of a lease", share_or_request
         )
+
+    def _renewed_after(self, claim: Claim, since: float) -> WaiterLease | None:
+        lease = self._by_sender.get(client_id_of(claim.id))
+        if lease is None or lease.is_over(now_seconds()) or lease.renewed_at <= since:
+            return None
+        return lease
 
     def _renew(self, claim: Claim, give_up_at: float) -> WaiterLease:
         lease = self._by_sender.get(client_id_of(claim.id))
