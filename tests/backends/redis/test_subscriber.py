@@ -39,7 +39,8 @@ def test_a_thousand_waiters_need_two_threads_and_two_connections(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
     crowd = connect(f"{server.url}?client_name=crowd", ttl=30)
-    holds = [fencedlock.RLock(f"{name}/{number}", client=client) for number in range(1000)]
+    # The leases are long, because a busy machine may leave too little CPU time to renew them.
+    holds = [fencedlock.RLock(f"{name}/{number}", ttl=600, client=client) for number in range(1000)]
     for hold in holds:
         hold.acquire()
     with server.client() as raw:
