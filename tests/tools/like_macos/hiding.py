@@ -41,6 +41,9 @@ LINUX_FOLDERS = ("/proc/", "/sys/", "/dev/shm/", "/run/user/")
 MODULES_THAT_SEE_MACOS = {"multiprocessing.context", "multiprocessing.heap"}
 """On macOS, the first chooses the start method "spawn", and the second does not use /dev/shm."""
 
+MODULES_THAT_SEE_PROC = {"tests.support.forks"}
+"""Without ``/proc``, it sometimes forks while a thread waits for the GIL, and the child hangs."""
+
 _STANDARD_LIBRARY = (os.path.dirname(os.__file__), "<frozen ")  # noqa: PTH120
 
 
@@ -58,7 +61,7 @@ def _is_for_us(caller: FrameType) -> bool:
         if "/site-packages/" in caller.f_code.co_filename:
             return False
         caller = caller.f_back
-    return _is_ours(caller)
+    return _is_ours(caller) and caller.f_globals.get("__name__") not in MODULES_THAT_SEE_PROC
 
 
 class _Sys(ModuleType):
