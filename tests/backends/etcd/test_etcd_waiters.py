@@ -11,6 +11,7 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.etcd import connections as calls
+from fencedlock._backends.etcd import polling
 from fencedlock._backends.etcd.keys import lock_keys
 from fencedlock._backends.etcd.messages import messages
 from tests.backends.etcd.internals import add_dead_waiters, session_of
@@ -99,8 +100,14 @@ def connections_to(port: int) -> set[int]:
 @pytest.mark.usefixtures("long_waiter_leases")
 @pytest.mark.timeout(400)  # enough even if eight busy processes run at the same time
 def test_300_waiters_share_one_stream_two_leases_and_one_connection(
-    backend: EtcdServer, connect: Connect, contender: NewContender, name: str
+    backend: EtcdServer,
+    connect: Connect,
+    contender: NewContender,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # Polling all queues in each round would take all the CPU time that a busy machine leaves.
+    monkeypatch.setattr(polling, "MAX_POLLS", 10)
     holding = contender("process", connect(backend.url, ttl=60))
     names = [f"{name}/{number}" for number in range(CROWD)]
     for each in names:
