@@ -182,7 +182,7 @@ class Connection:
             return False  # The role may not read the view.
 
     def query(self, sql: str, until: float) -> list[str]:
-        """Run statements in one transaction. Return the single value that each SELECT gives.
+        """Run statements in one transaction. Return the columns of the first row of each SELECT.
 
         A NULL is returned as an empty string.
 
@@ -203,7 +203,9 @@ class Connection:
                 self._send_rest(until)
             while (result := self._next_result(until)) is not None:
                 if result.status == _TUPLES_OK:
-                    values.append((result.get_value(0, 0) or b"").decode(errors="replace"))
+                    for column in range(result.nfields):
+                        value = result.get_value(0, column) or b""
+                        values.append(value.decode(errors="replace"))
                 elif result.status == _FATAL_ERROR:
                     refusal = self._refusal(result)
         except psycopg.OperationalError as error:

@@ -4,10 +4,12 @@ A client has few connections, and each request occupies one for a round trip and
 caller that gets a connection (the *carrier*) therefore also sends the operations of the callers
 that are still queued (its *riders*). It does not wait for more of them to arrive.
 
-Two rules keep the callers from affecting each other:
+Three rules keep the callers from affecting each other:
 
 - **Only the carrier's operation can wait or fail.** It runs first, so the transaction holds no
   other name's mutex while it waits. The server skips a rider's operation instead.
+- **A request that gets no grant never waits for the disk.** It would keep the mutex of a busy name
+  meanwhile. The server skips a rider that would put both kinds of request into one transaction.
 - **A rider keeps its place in the queue until it has a reply.** If its operation is skipped, or if
   anything happens to the carrier, there is nothing to undo. The rider gets a connection in its
   turn, or rides with the next carrier.
@@ -19,7 +21,7 @@ from __future__ import annotations
 
 from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.pool import Loan, Pool
-from fencedlock._backends.postgresql.requests import Operation, Reply, as_literal
+from fencedlock._backends.postgresql.requests import Operation, Reply, as_literal, as_one_select
 from fencedlock._backends.server_time import ServerTime
 from fencedlock._platform.clock import now_seconds
 
@@ -39,7 +41,7 @@ class Group:
 
     def gather(self, pool: Pool, connection: Connection, time: ServerTime) -> str:
         """Take the operations that can go with the carrier's. Return the SQL to append to it."""
-        sql = ""
+        rides = []
         for rider, operation in _candidates(self._carrier, pool):
             until = pool.deadline_in_queue(rider)
             if until - now_seconds() < connection.patience_seconds / 2:
@@ -49,8 +51,9 @@ class Group:
             statement = operation(time.server_us(until))
             if pool.add_rider(self._carrier, rider):
                 self._riders.append(rider)
-                sql += f"; SELECT fencedlock.ride_v1('{operation.key}', {as_literal(statement)})"
-        return sql
+                arguments = f"'{operation.key}', {as_literal(statement)}"
+                rides.append(f"SELECT fencedlock.ride_v1({arguments})")
+        return f"; {as_one_select(rides)}" if rides else ""
 
     def rolled_back(self) -> None:
         """Record that none of the operations has had an effect."""

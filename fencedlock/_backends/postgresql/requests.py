@@ -31,7 +31,7 @@ class Reply(NamedTuple):
     """The server's reply to a request."""
 
     values: list[str]
-    """The value of each SELECT, without its follow-ups."""
+    """The value of each operation, without its follow-ups."""
     asked_at: float
     """The local time just before the request was sent."""
     session: str
@@ -44,3 +44,12 @@ def as_literal(statement: str) -> str:
     """Return a statement as an SQL string, for a function that executes it."""
     quoted = statement.replace("'", "''")
     return f"'{quoted}'"
+
+
+def as_one_select(statements: list[str]) -> str:
+    """Combine statements that each select one expression. Each value becomes a column.
+
+    psycopg gives up the GIL for the result of every statement. In a busy process, the results of 50
+    statements would take longer to read than a lease lasts.
+    """
+    return "SELECT " + ", ".join([each.removeprefix("SELECT ") for each in statements])

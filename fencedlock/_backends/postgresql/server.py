@@ -17,7 +17,13 @@ from fencedlock._backends.postgresql.hosts import Hosts
 from fencedlock._backends.postgresql.keys import escaped
 from fencedlock._backends.postgresql.listener import Listening
 from fencedlock._backends.postgresql.pool import Loan, Pool
-from fencedlock._backends.postgresql.requests import Operation, Reply, Statements, as_literal
+from fencedlock._backends.postgresql.requests import (
+    Operation,
+    Reply,
+    Statements,
+    as_literal,
+    as_one_select,
+)
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
@@ -150,11 +156,11 @@ class Server:
         """Like :meth:`ask`, for several operations. One that is blocked gets the value BLOCKED."""
 
         def together(deadline_us: int) -> str:
-            return "; ".join([call(deadline_us) for call in calls])
+            return as_one_select([call(deadline_us) for call in calls])
 
         def isolated(deadline_us: int) -> str:
             literals = [as_literal(call(deadline_us)) for call in calls]
-            return "; ".join([f"SELECT fencedlock.isolate_v1({each})" for each in literals])
+            return as_one_select([f"SELECT fencedlock.isolate_v1({each})" for each in literals])
 
         try:  # first without isolation, which costs a subtransaction for each operation
             return self.ask(together, timeout_seconds, is_urgent=is_urgent, latest=latest)

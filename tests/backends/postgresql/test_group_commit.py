@@ -16,6 +16,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._backends.postgresql import constants
+from fencedlock._platform.clock import now_seconds
 from tests.backends.postgresql.calls import HOUR_US
 from tests.backends.postgresql.databases import (
     Database,
@@ -260,7 +261,7 @@ def test_no_rider_gets_a_grant_before_it_is_durable(
     futures = service.together(partial(busy.acquire, timeout=60), rider.acquire, awaited.release)
     eventually(lambda: waiting_commits(server) or futures[1].done())
     assert not futures[1].done()
-    assert service.sizes("acquire")[-1] == 2
+    assert service.sizes("acquire")[-2:] == [2, 1]  # The grant has got a transaction of its own.
     assert not service.sizes("release")
     require_standby(server, "")
     assert futures[1].result(60)
@@ -333,6 +334,69 @@ def test_a_group_does_not_wait_for_a_name_while_it_has_locked_others(service: Se
     assert futures[1].result(60)
 
 
+@pytest.mark.parametrize("position", [0, 1, 2])
+@pytest.mark.parametrize("request_kind", ["try", "wait", "permit", "other kind"])
+def test_a_request_without_a_grant_does_not_keep_its_name_locked_during_a_commit(
+    position: int,
+    request_kind: str,
+    start: NewPostgreSQL,
+    new_service: NewService,
+    connect: Connect,
+) -> None:
+    """All clients that want this name would commit in turn, and so would its holder."""
+    server = start()
+    service = new_service(Database(server))
+    other = connect(service.database.url(), **PATIENT)
+    is_shared = request_kind in ("permit", "other kind")
+    holder = (fencedlock.Semaphore if is_shared else fencedlock.Lock)("busy", client=other)
+    rival_class = fencedlock.Semaphore if request_kind == "permit" else fencedlock.Lock
+    rival = rival_class("busy", client=service.client)
+    service.client._state.listen(60)
+    calls: list[Callable[[], bool]] = [lock.acquire for lock in service.locks("a", "b")]
+    calls.insert(position, partial(rival.acquire, blocking=request_kind == "wait"))
+    is_unlocked = "SELECT pg_try_advisory_xact_lock(fencedlock.mutex_v1('fencedlock/busy'))"
+    with holder, service.client:
+        require_standby(server)
+        try:
+            futures = service.together(*calls)
+            eventually(lambda: waiting_commits(server))
+            eventually(lambda: service.database.sql(is_unlocked) == [True], 10)
+        finally:
+            require_standby(server, "")
+        refused = futures.pop(position)
+        assert results(futures) == [True, True]
+        if request_kind == "wait":
+            eventually(lambda: other.inspect("busy").waiters)
+        elif request_kind == "other kind":
+            assert isinstance(refused.exception(60), fencedlock.ConfigurationError)
+        else:
+            assert refused.result(60) is False
+
+
+def test_requests_without_a_grant_share_a_transaction_with_each_other(service: Service) -> None:
+    for lock in service.locks("a", "b", "c"):
+        lock.acquire()
+    tries = [partial(lock.acquire, blocking=False) for lock in service.locks("a", "b", "c")]
+    assert results(service.together(*tries)) == [False] * 3
+    assert service.sizes("acquire") == [1, 1, 1, 3]
+
+
+def test_the_number_of_results_does_not_grow_with_a_group_or_a_batch_of_renewals(
+    new_service: NewService,
+) -> None:
+    """psycopg gives up the GIL for each result."""
+    service = new_service()
+    replies: list[bytes] = []
+    service.link.reply_rule = replies.append
+    locks = service.locks(*"abcdefgh")
+    assert all(results(service.together(*[lock.acquire for lock in locks])))
+    assert b"".join(replies).count(b"SELECT 1\0") == 2
+    replies.clear()
+    state = service.client._state
+    assert len(state.backend.renew(state.scheduler.holds(), 60)) == len(locks)
+    assert b"".join(replies).count(b"SELECT 1\0") == 1
+
+
 def test_a_rider_does_not_make_its_carrier_wait_for_a_table(new_service: NewService) -> None:
     service = new_service(socket_timeout=600)
     (carrier,) = service.locks("carrier")
@@ -343,6 +407,24 @@ def test_a_rider_does_not_make_its_carrier_wait_for_a_table(new_service: NewServ
         assert futures[0].result(60)
     futures[1].result(60)
     assert 2 in service.sizes("acquire")
+
+
+@pytest.mark.slow
+def test_a_lease_does_not_expire_while_its_release_is_queued(new_service: NewService) -> None:
+    service = new_service(ttl=6)
+    permit = fencedlock.Semaphore("permits", 2, client=service.client).permit()
+    permit.acquire()
+    hold = permit._handle.own_hold()
+
+    def serve_other_callers() -> bool:
+        service.pool.responded_at = now_seconds()
+        return release.done() or now_seconds() > hold.deadline + 1
+
+    with service.busy():
+        release = service.queue(permit.release)
+        eventually(serve_other_callers)
+    release.result(60)
+    eventually(lambda: is_free(service.client, "permits"))
 
 
 def test_carriers_that_fail_do_not_extend_the_timeout_of_a_rider(new_service: NewService) -> None:

@@ -61,18 +61,38 @@ END $$;
 
 -- Runs an operation that another caller has sent along with its own: see group_commit.py. Returns
 -- its reply, or 'skipped' if it would have to wait or has failed. It then has no effect.
+--
+-- A request that gets no grant never shares a transaction that waits for the disk. It would keep
+-- the mutex of a busy name meanwhile, so all clients that want this name would commit in turn, and
+-- the holder's renewal would queue behind them. Rolling back this block releases the mutex.
 CREATE OR REPLACE FUNCTION fencedlock.ride_v1(p_key text, p_operation text) RETURNS text
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     ignored text := set_config('fencedlock.riding', 'on', true);  -- see begin_v1
+    was_durable boolean := current_setting('fencedlock.commit', true) = 'durable';
     reply text := 'skipped';
 BEGIN
+    IF current_setting('fencedlock.group', true) = 'closed' THEN
+        RETURN reply;
+    END IF;
     IF pg_try_advisory_xact_lock(fencedlock.mutex_v1(p_key)) THEN
         EXECUTE p_operation INTO reply;
     END IF;
+    IF was_durable THEN
+        IF reply ~ '^(busy|waiting|refused|gone|upgrade|late) ' THEN
+            RAISE 'the operation must not wait for the disk';
+        END IF;
+    ELSIF current_setting('fencedlock.commit', true) = 'durable' THEN
+        RAISE 'the earlier operations must not wait for the disk' USING ERRCODE = 'FL006';
+    END IF;
     RETURN reply;
-EXCEPTION WHEN OTHERS THEN
-    RETURN 'skipped';
+EXCEPTION
+    WHEN SQLSTATE 'FL006' THEN
+        -- The remaining riders go with this one, instead of each making a grant and undoing it.
+        ignored := set_config('fencedlock.group', 'closed', true);
+        RETURN 'skipped';
+    WHEN OTHERS THEN
+        RETURN 'skipped';
 END $$;
 
 -- Makes this transaction wait for the disk, and for the server's synchronous standbys.
