@@ -6,10 +6,12 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from queue import SimpleQueue
 
 import pytest
 
+from fencedlock._platform import interrupts as interrupts_module
 from fencedlock._platform.interrupts import Event, InterruptibleMutex, is_owned, make_mutex
 from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts
 from tests.support.waiting import eventually
@@ -17,9 +19,8 @@ from tests.support.waiting import eventually
 SECONDS = 0.5
 
 
-@pytest.mark.parametrize("make", [make_mutex, InterruptibleMutex])
-def test_no_interrupt_leaves_a_mutex_locked(make: Callable[[], Any]) -> None:
-    mutex, interrupts, ending = make(), 0, threading.Event()
+def test_no_interrupt_leaves_a_mutex_locked() -> None:
+    mutex, interrupts, ending = make_mutex(), 0, threading.Event()
     main = threading.main_thread().ident
     assert main is not None
     armed = False
@@ -81,6 +82,46 @@ def test_two_interrupts_while_entering_do_not_leave_a_mutex_locked(gap: int) -> 
         if not interrupts.first:
             break
     assert number > 2
+
+
+@pytest.mark.skipif(not interrupts_module._has_gil(), reason="needs the GIL")
+def test_an_interrupt_while_a_mutex_is_busy_does_not_leave_it_locked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    mutex = make_mutex()
+
+    def enter() -> None:
+        with mutex:
+            pass
+
+    def release_if_held() -> None:
+        if is_owned(mutex):
+            mutex.release()
+
+    def end_pause(_seconds: float) -> None:
+        if threading.current_thread() is threading.main_thread():
+            done: SimpleQueue[None] = SimpleQueue()
+            requests.put(release_if_held)
+            requests.put(lambda: done.put(None))
+            done.get()
+
+    def serve() -> None:
+        while call := requests.get():
+            call()
+
+    # A thread pool would itself be interrupted.
+    requests: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+    threading.Thread(target=serve, daemon=True).start()
+    monkeypatch.setattr(interrupts_module, "sleep", end_pause)
+    for number in range(1, 30):
+        is_held = threading.Event()
+        for step in (release_if_held, mutex.acquire, is_held.set):
+            requests.put(step)
+        assert is_held.wait(60)
+        with suppress(TimeLimit):
+            Interrupt(number, TimeLimit).run(enter)
+        assert not is_owned(mutex)
+    requests.put(None)
 
 
 def test_an_interruptible_mutex_is_exclusive_and_reentrant() -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable, Iterator, Sequence
 from concurrent.futures import Executor
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from fencedlock._backends.etcd import polling
 from fencedlock._backends.etcd.claim_state import claim_state_of
-from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections
+from fencedlock._backends.etcd.connections import RANGE, STATUS, TXN, Connections, call_under
 from fencedlock._backends.etcd.diagnose import EtcdDiagnosis
 from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.keys import after, lock_keys, locks_prefix, name_of
@@ -219,9 +221,9 @@ class _Round:
 
     def response_or_error(self, hold: Hold, *, exact: bool) -> RenewResponse | Exception:
         """Return the response to one renewal, or its error."""
+        renew = partial(self._renew, hold, exact=exact)
         try:
-            with claim_state_of(hold).changing:
-                return self._renew(hold, exact=exact)
+            return call_under(claim_state_of(hold).changing, math.inf, "another renewal", renew)
         except FencedLockError as error:
             return error
 
