@@ -17,11 +17,7 @@ from fencedlock._backends.redis.connections import (
     remaining_timeout,
 )
 from fencedlock._backends.redis.lock import RedisClaimState, RedisLock, mode_of, response_to_release
-from fencedlock._backends.redis.pipe import (
-    OnReply,
-    Pipe,
-    Request,
-)
+from fencedlock._backends.redis.pipe import OnReply, Request
 from fencedlock._backends.redis.server import RedisServer
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.redis.wire import LineReply
@@ -56,7 +52,7 @@ class RedisLoopCalls:
         self._subscriber = subscriber
         self._loop = loop
         self._threads = threads
-        self._pipe = Pipe(loop, server.connections, threads, server.request_timeout_seconds)
+        self._pipe = server.make_pipe(loop, threads)
 
     async def listen(self, listener: Listener, timeout_seconds: float) -> None:
         self._subscriber.read_in(self._loop)

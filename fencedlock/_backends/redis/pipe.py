@@ -26,7 +26,13 @@ from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.wire import NOT_NOW, SIGNS, LineReply, Wire, as_lines
 from fencedlock._core.failures import record_attempt
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import raised_by_handler
+from fencedlock._platform.interrupts import (
+    is_owned,
+    make_mutex,
+    raise_if_handlers,
+    raised_by_handler,
+)
+from fencedlock._platform.process import initialized
 from fencedlock._platform.readiness import Readiness
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -37,6 +43,12 @@ The reply is a line including its type byte and line end, an error reply as an e
 client package, or one of our errors if no reply arrived.
 """
 
+
+MAX_BUFFER_SECONDS = 0.05
+"""After this time, the heartbeat sends the requests that a blocked or stopped loop has buffered."""
+
+HURRIED_SECONDS = 1.0
+"""A request with a shorter timeout is never buffered."""
 
 _NEVER = float("inf")
 
@@ -128,17 +140,22 @@ def _has_succeeded(opening: Future[Wire]) -> bool:
 class Pipe:
     """One pipelined connection, which one event loop reads and writes.
 
-    Requests are sent immediately, and their replies arrive in the same order. A worker thread opens
-    the connection on demand. If the connection breaks, the unanswered requests are sent once more,
-    because the server may have closed it while it was idle and all our requests are safe to repeat.
+    A request is sent immediately if no other request is in flight. Otherwise it is buffered until
+    the next iteration of the loop, because each ``send`` gives up the GIL, and a busy process takes
+    milliseconds to give it back. The replies arrive in the order of the requests.
+
+    A worker thread opens the connection on demand. If the connection breaks, the unanswered
+    requests are sent once more, because the server may have closed it while it was idle and all our
+    requests are safe to repeat.
 
     Interrupts: finish later. The event loop keeps running, although a request may have been
     recorded but not sent, or a reply read but not delivered. All later replies would then be
     matched with the wrong requests. The connection is therefore closed after any exception, and a
     request stays in its queue until its reply has been delivered.
 
-    There is no mutex. Only the thread of the event loop changes the fields, except that another
-    thread may call :meth:`close` once the loop is closed.
+    Only the thread of the event loop changes the fields, except that another thread may call
+    :meth:`close` once the loop is closed, and that the heartbeat calls :meth:`send_overdue`.
+    ``_mutex`` therefore guards ``_unsent``, ``_send_by`` and all I/O on the socket.
     """
 
     def __init__(
@@ -147,7 +164,11 @@ class Pipe:
         connections: Connections,
         threads: Executor,
         silence_seconds: float,
+        maintain_by: Callable[[float], object],
     ) -> None:
+        self._maintain_by = maintain_by
+        """Has the heartbeat call :meth:`send_overdue` no later than a given time."""
+        self._mutex = make_mutex(released_in_waits=False)
         self._loop = loop
         self._readiness = Readiness(loop)
         self._connections = connections
@@ -166,6 +187,10 @@ class Pipe:
         """The requests to send once the connection is open."""
         self._unread = b""
         self._unsent = bytearray()
+        self._send_by = _NEVER
+        """When the heartbeat sends the buffered requests, unless the loop has done so."""
+        self._is_full = False
+        """True while the loop waits for room in the socket's own buffer."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = _NEVER
         self._alive_at = 0.0
@@ -200,48 +225,110 @@ class Pipe:
         return bool(self._in_flight or self._backlog)
 
     def close(self, *, in_loop: bool = True) -> None:
-        """Close the connection, and fail all requests that have no reply."""
+        """Send the buffered requests, close the connection, and fail those that have no reply."""
         self._closed = True
         if in_loop and self._timer is not None:
             self._timer.cancel()
+        if initialized[0]:  # A forked child must not repeat the requests of its parent.
+            self._send_without_loop()
         self._leave(in_loop=in_loop)
         if self._opening is not None:  # The loop may end before it receives that connection.
             self._opening.add_done_callback(self._drop_unused)
         self._fail(self._in_flight, _closed_error())
         self._fail(self._backlog, _closed_error())
 
+    def forget(self) -> None:
+        """In a forked child, drop the parent's requests, and a mutex that its thread may hold."""
+        self._unsent = bytearray()
+        self._mutex = make_mutex(released_in_waits=False)
+
     # --- writing
+
+    def send_overdue(self, now: float) -> float | None:
+        """Send what the loop has buffered for too long. Return when to call again, if at all.
+
+        A release must reach the server even if its loop is blocked, or never runs again.
+        """
+        if now >= self._send_by and self._mutex.acquire(False):
+            try:
+                self._send_without_loop()
+            finally:
+                self._mutex.release()
+        send_by = self._send_by
+        if send_by == _NEVER:
+            return None
+        return send_by if send_by > now else now + MAX_BUFFER_SECONDS
+
+    def _send_without_loop(self) -> None:
+        with self._mutex:
+            try:
+                self._write()
+            except OSError as error:
+                assert self._wire is not None
+                self._wire.hang_up()  # If the loop runs again, it repeats the requests.
+                raise_if_handlers(error)
 
     def _send(self, request: Request) -> None:
         try:
-            self._in_flight.append(request)
             packed = with_text(request.make()) if request.with_text else request.make()
-            request.sent += 1
-            if self._unsent:
+            with self._mutex:  # Interrupts: no call. Both queues must have the same order.
+                assert self._wire is not None
+                request.sent += 1
                 self._unsent += packed
-                return
-            try:
-                size = self._sock.send(packed)
-            except NOT_NOW:
-                size = 0
-            if size < len(packed):
-                self._unsent += packed[size:]
-                self._readiness.add_writer(self._descriptor, partial(self._flush, self._wire))
+                self._in_flight.append(request)
+            is_alone = len(self._in_flight) == 1
+            is_hurried = request.give_up_at - request.asked_at < HURRIED_SECONDS
+            # Interrupts: reentrant. A finalizer's request must not overtake a write in progress.
+            if is_alone or (is_hurried and not is_owned(self._mutex)):
+                self._send_now()
+            else:
+                self._send_soon()
         except BaseException as error:
             if not isinstance(error, OSError) or raised_by_handler(error):
                 self._cut(self._wire, error)
                 raise
+            assert self._wire is not None
+            self._wire.hang_up()  # No later request may follow the bytes that were lost.
             self._loop.call_soon(self._cut, self._wire, error)
+
+    def _send_soon(self) -> None:
+        with self._mutex:
+            if self._send_by != _NEVER:
+                return
+            send_by = now_seconds() + MAX_BUFFER_SECONDS
+            self._send_by = send_by
+        self._loop.call_soon(self._flush, self._wire)
+        self._maintain_by(send_by)
+
+    def _send_now(self) -> None:
+        with self._mutex:
+            self._write()
+            is_full = bool(self._unsent)
+        if is_full and not self._is_full:
+            self._readiness.add_writer(self._descriptor, partial(self._flush, self._wire))
+        elif self._is_full and not is_full:
+            self._readiness.remove_writer(self._descriptor)
+        self._is_full = is_full
+
+    def _write(self) -> None:
+        """Send as much as the socket takes. The caller holds ``_mutex``.
+
+        An exception leaves the buffer empty, so that the other thread can't send any byte twice.
+        """
+        unsent = self._unsent
+        self._unsent = bytearray()
+        self._send_by = _NEVER
+        try:
+            while unsent:
+                del unsent[: self._sock.send(unsent)]
+        except NOT_NOW:
+            self._unsent[:0] = unsent
 
     def _flush(self, wire: Wire | None) -> None:
         if wire is not self._wire:
             return
         try:
-            while self._unsent:
-                del self._unsent[: self._sock.send(self._unsent)]
-            self._readiness.remove_writer(self._descriptor)
-        except NOT_NOW:
-            return
+            self._send_now()
         except BaseException as error:
             self._cut(wire, error)
             if not isinstance(error, OSError) or raised_by_handler(error):
@@ -252,10 +339,11 @@ class Pipe:
     def _read(self) -> None:
         wire = self._wire
         try:
-            data = self._sock.recv(_CHUNK_BYTES)
-            while self._pending is not None and self._pending():
-                # TLS has buffered data that the selector misses.
-                data += self._sock.recv(_CHUNK_BYTES)
+            with self._mutex:
+                data = self._sock.recv(_CHUNK_BYTES)
+                while self._pending is not None and self._pending():
+                    # TLS has buffered data that the selector misses.
+                    data += self._sock.recv(_CHUNK_BYTES)
             if not data:
                 raise ConnectionResetError("Connection closed by server.")
             self._heard_at = now_seconds()
@@ -395,11 +483,14 @@ class Pipe:
             self._readiness.remove_reader(self._descriptor)
             self._readiness.remove_writer(self._descriptor)
         unsent = bytearray()
-        self._wire = None
-        self._sock = None
-        self._unsent = unsent
-        self._unread = b""
-        self._probe_until = _NEVER
+        with self._mutex:
+            self._wire = None
+            self._sock = None
+            self._unsent = unsent
+            self._send_by = _NEVER
+            self._is_full = False
+            self._unread = b""
+            self._probe_until = _NEVER
         if wire is not None:
             self._connections.drop(wire)
 

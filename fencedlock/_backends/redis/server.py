@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import math
+from asyncio import AbstractEventLoop
 from collections.abc import Callable
+from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Self
 
@@ -16,6 +18,7 @@ from fencedlock._backends.redis.connections import (
 )
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.first_connection import read_time_us
+from fencedlock._backends.redis.pipe import Pipe
 from fencedlock._backends.redis.polling import Polling
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
 from fencedlock._backends.redis.subscriber import Subscriber
@@ -35,6 +38,7 @@ from fencedlock._core.responses import (
 from fencedlock._core.shared_locks import Allocation, refusal
 from fencedlock._core.validation import MAX_TTL_SECONDS
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.threads import SharedWeakSet
 from fencedlock.errors import BackendError, FencedLockError
 
 MAX_TOKEN = 2**53
@@ -128,8 +132,9 @@ class RedisServer(ServerTime):
       after another, and each is valid by itself. :class:`Polling` also has the last one replaced.
     - ``_suspects_until``: any thread, in :meth:`suspect_failover`.
     - ``_subscribers``: whoever creates or forgets a subscriber, by single dict operations.
-    - ``floors``, ``_on_switch``: replaced only before the first request. :class:`Floors` has its
-      own mutex.
+    - ``_pipes``: each event loop adds its own, and the garbage collector removes it.
+    - ``floors``, ``_on_switch``, ``_maintain_by``: replaced only before the first request.
+      :class:`Floors` has its own mutex.
     - The clock estimate: see :class:`ServerTime`.
     """
 
@@ -170,6 +175,8 @@ class RedisServer(ServerTime):
         self._subscriber = self._make_subscriber(client_id)
         connector.watch(self.connections.hang_up)
         self._on_switch: Callable[[], object] = lambda: None
+        self._maintain_by: Callable[[float], object] = lambda _at: None
+        self._pipes: SharedWeakSet[Pipe] = SharedWeakSet()
         self._usual_channels = f"{not in_cluster:d} {self._channel_prefix}"
         self._channels_after_failover = f"{3 if in_cluster else 2} {self._channel_prefix}"
         self._suspects_until = 0.0
@@ -236,13 +243,23 @@ class RedisServer(ServerTime):
         """Forget the subscriber of an event loop that has been closed."""
         self._subscribers.pop(client_id, None)
 
+    def make_pipe(self, loop: AbstractEventLoop, threads: Executor) -> Pipe:
+        """Return a new pipelined connection for the tasks of an event loop."""
+        seconds = self.request_timeout_seconds
+        pipe = Pipe(loop, self.connections, threads, seconds, self._maintain_by)
+        self._pipes.add(pipe)
+        return pipe
+
     def _inherit_floors(self, parent: RedisServer) -> None:
         """In a forked child, continue with the floors of the parent process."""
         self.floors = parent.floors.inherited()
 
-    def _report_switches_to(self, on_switch: Callable[[], object]) -> None:
-        """From now on, call this function whenever the master has changed."""
-        self._on_switch = on_switch
+    def set_callbacks(
+        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
+    ) -> None:
+        """See ``Backend.set_callbacks``. The holds are verified whenever the master has changed."""
+        self._on_switch = verify_holds
+        self._maintain_by = maintain_by
 
     def _switched(self) -> None:
         """Disconnect the subscribers from the former master, and report the switch."""
