@@ -9,6 +9,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -50,7 +51,8 @@ def limit_waiting(sock: socket.socket, timeout_seconds: float) -> None:
     if not is_plain(sock):
         sock.settimeout(timeout_seconds)
         return
-    sock.settimeout(None)
+    if sock.gettimeout() is not None:  # Setting it gives up the GIL.
+        sock.settimeout(None)
     # A timeout of 0 would mean no timeout.
     limit = struct.pack("ll", int(timeout_seconds), max(1, int(timeout_seconds % 1 * 1e6)))
     try:
@@ -90,6 +92,10 @@ def send_within(sock: socket.socket, packed: bytes, timeout_seconds: float) -> N
     """Send all bytes with :func:`call_within`. ``sendall`` can't be resumed after a timeout."""
     deadline = Deadline(timeout_seconds)
     rest = memoryview(packed)
+    if sys.platform == "linux" and is_plain(sock):
+        # Usually all bytes fit into the buffer. This gives up the GIL once instead of four times.
+        with suppress(BlockingIOError):
+            rest = rest[sock.send(rest, socket.MSG_DONTWAIT) :]
     while rest:
         sent = call_within(sock, partial(sock.send, rest), deadline.left())
         rest = rest[sent:]
@@ -110,18 +116,30 @@ def make_poll(*sockets: int | socket.socket) -> Poll:
     return poll
 
 
-def is_readable(descriptor: int) -> bool:
-    """Return True if a socket is readable. Another thread or greenlet may be reading it.
+def readable_among(sockets: list[socket.socket]) -> list[socket.socket]:
+    """Return the open sockets that are readable. Other threads or greenlets may be reading them.
+
+    This makes one system call for all sockets, because each call gives up the GIL.
 
     eventlet's ``select`` can't be used for this. It registers as a reader and runs other greenlets
     even with a timeout of 0, and a second reader of the socket then gets a RuntimeError.
     """
+    by_descriptor = {number: sock for sock in sockets if (number := sock.fileno()) >= 0}
+    if not by_descriptor:
+        return []
     original = select_without_eventlet()
-    if not hasattr(original, "poll"):
-        return bool(original.select([descriptor], [], [], 0)[0])
-    poll = original.poll()
-    poll.register(descriptor, original.POLLIN)
-    return bool(poll.poll(0))
+    try:
+        if hasattr(original, "poll"):
+            poll = original.poll()
+            for descriptor in by_descriptor:
+                poll.register(descriptor, original.POLLIN)
+            ready = [descriptor for descriptor, _ in poll.poll(0)]
+        else:
+            ready = original.select(list(by_descriptor), [], [], 0)[0]
+    except OSError as error:
+        raise_if_handlers(error)
+        return []  # Another thread has just closed one of the sockets.
+    return [by_descriptor[descriptor] for descriptor in ready]
 
 
 def poll_within(poll: Poll, timeout_seconds: float) -> list[tuple[int, int]]:

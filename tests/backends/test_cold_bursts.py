@@ -166,7 +166,7 @@ def test_the_request_for_a_new_slot_map_does_not_wait_for_other_handshakes(
     client = connect(servers.cluster().url, socket_timeout=60)
     client.ping()
     topology: Topology = client._state.backend._topology  # type: ignore[attr-defined]
-    monkeypatch.setattr(handshakes.Handshakes, "try_begin", lambda _: False)
+    monkeypatch.setattr(handshakes.Handshakes, "try_begin", lambda *_: False)
     for node in topology.nodes_in_use():
         node.connections.close_idle()
     assert topology._ask_slots(topology._map[0].master, 30)

@@ -9,11 +9,14 @@ handles any such failure by closing the connection, and retries if there is time
 
 from __future__ import annotations
 
+import math
 import threading
 import weakref
-from collections.abc import Callable
+from bisect import bisect
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from fencedlock._backends.progress import Progress
@@ -24,14 +27,14 @@ from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.failures import record_attempt
 from fencedlock._core.retries import MIN_REQUEST_SECONDS
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import (
     raise_if_handlers,
     raised_by_handler,
     wait_without_mutexes,
 )
 from fencedlock._platform.process import initialized, reset_if_forked
-from fencedlock._platform.sockets import is_plain
+from fencedlock._platform.sockets import is_plain, readable_among
 from fencedlock._platform.threads import Outcome, is_service_thread, run_in_background
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendUnavailableError, FencedLockError
@@ -41,7 +44,7 @@ MAX_CONNECTIONS = 32
 
 Additional threads wait for a connection, since the server executes only one command at a time
 anyway. Threads that check the limit at the same moment may exceed it by a few connections.
-Automatic renewals never wait, because the requests of waiters must not cost a held lock.
+Automatic renewals and keepalives may exceed it too, because other requests must not cost a lock.
 """
 
 IDLE_SECONDS = 1.0
@@ -62,8 +65,18 @@ MIN_WAIT_SECONDS = 0.01
 POLL_SECONDS = 0.05
 """The interval at which a thread that waits for a connection checks the pool.
 
-The thread is usually woken earlier, but an interrupt can lose a wake-up.
+The thread is usually woken earlier, but an interrupt can lose a wake-up. Threads that join a long
+queue check less often.
 """
+
+OVERTAKE_SECONDS = 0.25
+"""How long others may overtake a waiting request, or a tenth of its timeout if that is less.
+
+With a strict order, each request of a busy client would have to wake another thread.
+"""
+
+TRIM_SECONDS = 0.05
+"""How long the heartbeat closes idle connections at a time. In a busy process, each takes long."""
 
 _LINE_BYTES = 256
 """The buffer size for the reply of a script. Python allocates small buffers faster."""
@@ -108,13 +121,24 @@ class _Retry(NamedTuple):
     """The number of attempts that are left, including this one."""
 
 
+class _Place(NamedTuple):
+    """The place of a request in the queue for a connection."""
+
+    wakeup: Wakeup
+    overdue_at: float
+
+
 class Connections:
     """The pool of connections for requests.
 
-    A request takes an idle connection, or opens a new one. If too many connections are in use, or
-    are being opened (see ``handshakes.py``), it waits until one is returned or can be opened. A
-    service thread, and a request with a short timeout, leave the handshake to another thread. A
-    later request can use the connection if this one has to leave.
+    Requests that find no idle connection wait in a queue. A running thread usually takes the next
+    connection before a thread that was woken gets the GIL. A request therefore becomes *overdue*
+    after :data:`OVERTAKE_SECONDS`, and the idle connections are then reserved for such requests, in
+    order. The heartbeat's requests come first. Go's ``sync.Mutex`` has a similar starvation mode.
+
+    A waiting request also begins a handshake, unless too many connections are in use or are being
+    opened (see ``handshakes.py``). Usually another thread runs the handshake, and the request takes
+    whichever connection is ready first.
 
     The pool counts its connections through weak references. A connection that is lost to an
     interrupt therefore stops counting as soon as it is garbage-collected.
@@ -131,7 +155,7 @@ class Connections:
     - ``_generation``: any thread, in :meth:`hang_up`. The increment is not atomic, but the value is
       only compared for equality.
     - ``_has_lost_one``: set by whoever closes a connection, cleared by :meth:`was_disconnected`.
-    - ``_trim_at``: :meth:`trim`.
+    - ``_trim_at``, ``_heartbeat_thread``: :meth:`trim`.
     - ``_closed``: :meth:`close` and :meth:`forget`. It is never cleared.
     """
 
@@ -146,8 +170,10 @@ class Connections:
         """All connections of the pool that may be open, whether idle or in use."""
         self._kept: set[weakref.ref[Wire]] = set()
         """The connections of subscribers and event loops, which do not count towards the limit."""
-        self._waiting: dict[Wakeup, None] = {}
-        """The wakeups of the threads that wait for a connection, in order of arrival."""
+        self._waiting: list[_Place] = []
+        """The requests that wait for a connection, in the order in which they become overdue."""
+        self._heartbeat_thread: int | None = None
+        """The thread that calls :meth:`trim`. No lease is renewed while it waits."""
         self._handshakes = Handshakes(connector.progress)
         self._closed = False
         self._generation = 0
@@ -187,11 +213,8 @@ class Connections:
         Return None if there is no such connection, or if polling its socket can't show that a reply
         has arrived. The caller sends one command, and then calls :meth:`take_line`.
         """
-        if not initialized[0]:
-            return None
-        try:
-            wire = self._idle.pop()
-        except IndexError:
+        wire = self._take_idle() if initialized[0] else None
+        if wire is None:
             return None
         if now - wire.used_at > STALE_SECONDS or not is_plain(wire.sock):
             self._idle.append(wire)
@@ -222,10 +245,10 @@ class Connections:
         if reply is None:
             self.drop(wire)
         elif self._waiting or self._closed:
-            self._wake_waiter_or_close()
+            self._wake_waiters_or_close()
         return reply
 
-    def execute(  # noqa: C901, PLR0912 - inlined, because every request runs it
+    def execute(  # noqa: C901, PLR0912, PLR0915 - inlined, because every request runs it
         self,
         packed: bytes,
         timeout_seconds: float,
@@ -253,7 +276,7 @@ class Connections:
             repack: Encodes the commands again if a connection had to be opened. That connection may
                 lead to a different server, which must receive the raised floors.
             arguments: The arguments of ``repack``.
-            urgent: If no connection is idle, open one for this request instead of waiting.
+            urgent: Go ahead of the waiting requests, and exceed the pool's limits if necessary.
 
         Raises:
             BackendUnavailableError: The last attempt got no reply.
@@ -269,9 +292,12 @@ class Connections:
             wire: Wire | None = None
             try:
                 try:
-                    wire = self._idle.pop()
+                    wire = self._idle.pop() if urgent or not self._waiting else self._take_idle()
                 except IndexError:
+                    pass
+                if wire is None:
                     wire = self._take(until - now_seconds(), urgent=urgent)
+                    now = now_seconds()
                     waited = True
                 seconds = timeout_seconds
                 if now - wire.used_at > STALE_SECONDS or waited:
@@ -294,7 +320,7 @@ class Connections:
                 else:
                     reply = exchange(wire, packed)
                 wire.replied(now)
-                if urgent and len(self._known) > MAX_CONNECTIONS and not lacks_script(reply):
+                if waited and len(self._known) > MAX_CONNECTIONS and not lacks_script(reply):
                     self._close(wire)
                 else:
                     self._idle.append(wire)
@@ -306,7 +332,7 @@ class Connections:
             else:
                 if self._waiting or self._closed:
                     self.progress.responded()
-                    self._wake_waiter_or_close()
+                    self._wake_waiters_or_close()
                 if type(reply) is bytes or by_text or not lacks_script(reply):
                     return reply, sent
                 self.progress.responded()
@@ -381,34 +407,65 @@ class Connections:
     # --- taking, opening and closing
 
     def _take(self, timeout_seconds: float, *, urgent: bool = False) -> Wire:
-        """Open a connection, or wait for an idle one if the pool is full or is already growing.
+        """Open a connection, or wait for one.
 
         Raises BackendError if no connection can be opened, or if the timeout expires.
         """
-        until = now_seconds() + timeout_seconds
-        wakeup = Wakeup()
-        try:
-            self._waiting[wakeup] = None
-            while not self._begin_handshake(urgent=urgent):
-                if not self._idle:
-                    wakeup.wait(min(until - now_seconds(), POLL_SECONDS))
-                with suppress(IndexError):
-                    return self._idle.pop()
-                if now_seconds() >= until:
-                    raise self._no_connection_error()
-        finally:
-            self._waiting.pop(wakeup, None)
         thread = threading.get_ident()
-        if is_service_thread() or until - now_seconds() < self._handshake_seconds / 2:
-            return self._open_in_background(thread, until)
-        return self._grow(thread, until)
+        has_time = timeout_seconds >= self._handshake_seconds / 2
+        opens_first = has_time and not (self._known or is_service_thread())
+        if opens_first and self._handshakes.try_begin(thread, timeout_seconds):
+            return self._grow(thread, now_seconds() + timeout_seconds)
+        overdue_at = now_seconds() + min(timeout_seconds / 10, OVERTAKE_SECONDS)
+        if urgent or thread == self._heartbeat_thread:
+            overdue_at = -math.inf
+        place = _Place(Wakeup(), overdue_at)
+        try:
+            index = bisect(self._waiting.copy(), overdue_at, key=attrgetter("overdue_at"))
+            self._waiting.insert(index, place)
+            return self._wait_in_queue(place, timeout_seconds, urgent=urgent)
+        finally:
+            try:  # Interrupts: no call. Without the GIL, an ``in`` test could miss the place.
+                self._waiting.remove(place)
+            except ValueError as error:
+                raise_if_handlers(error)
+            if self._idle:
+                self._wake_waiters_or_close()
 
-    def _begin_handshake(self, *, urgent: bool) -> bool:
-        """Count a handshake for this thread. Return False if the thread has to wait instead."""
-        if urgent:
-            self._handshakes.begin()
+    def _wait_in_queue(self, place: _Place, timeout_seconds: float, *, urgent: bool) -> Wire:
+        """Wait for an idle connection, and begin a handshake as soon as that is allowed."""
+        deadline = Deadline(timeout_seconds)
+        poll_seconds = POLL_SECONDS * max(1, len(self._waiting) / MAX_CONNECTIONS)
+        if urgent:  # A healthy request returns its connection sooner than a handshake would end.
+            poll_seconds = min(POLL_SECONDS, timeout_seconds / 10)
+        has_waited = False
+        while (wire := self._take_idle(place.overdue_at)) is None:
+            if has_waited and not deadline.left():
+                raise self._no_connection_error()
+            if self._begin_handshake(place, timeout_seconds, by_force=urgent and has_waited):
+                return self._open_in_background(place, deadline)
+            place.wakeup.wait(min(deadline.left(), poll_seconds))
+            has_waited = True
+        return wire
+
+    def _take_idle(self, overdue_at: float = math.inf) -> Wire | None:
+        """Take an idle connection, unless the requests that were overdue earlier need them all."""
+        if self._idle and len(self._idle) > len(self._reserving(min(overdue_at, now_seconds()))):
+            with suppress(IndexError):
+                return self._idle.pop()
+        return None
+
+    def _reserving(self, before: float) -> list[_Place]:
+        """Return the requests that were overdue before this time, one for each idle connection."""
+        return [place for place in self._waiting[: len(self._idle)] if place.overdue_at < before]
+
+    def _begin_handshake(self, key: Hashable, timeout_seconds: float, *, by_force: bool) -> bool:
+        """Count a handshake. Return False if the caller has to wait instead."""
+        if by_force:
+            self._handshakes.begin(key)
             return True
-        return len(self._known) < MAX_CONNECTIONS and self._handshakes.try_begin()
+        has_room = len(self._known) < MAX_CONNECTIONS
+        return has_room and self._handshakes.try_begin(key, timeout_seconds)
 
     def _no_connection_error(self) -> BackendUnavailableError:
         if len(self._known) < MAX_CONNECTIONS:
@@ -418,35 +475,44 @@ class Connections:
             f"{self._connector.where} are waiting for responses"
         )
 
-    def _grow(self, thread: int, until: float) -> Wire:
-        """Open the connection that this thread has begun, and then let the next caller open one."""
+    def _grow(self, key: Hashable, until: float) -> Wire:
+        """Run the handshake with this key, and then let the next caller begin one."""
         try:
             return self._open(self._known, until)
         finally:
-            self._handshakes.end(thread)
-            self._wake_waiter_or_close()
+            self._handshakes.end(key)
+            self._wake_waiters_or_close()
 
-    def _open_in_background(self, thread: int, until: float) -> Wire:
-        """Like :meth:`_grow`, but the handshake goes on after ``until``, and is not wasted.
+    def _open_in_background(self, place: _Place, deadline: Deadline) -> Wire:
+        """Wait for a handshake in another thread, or for an idle connection if that comes first.
 
-        Unlike :meth:`_grow`, this also limits the wait for steps that have no timeout: the lookup
-        of the host name, and the user's credential provider or connection class.
+        The handshake goes on after the caller has left, and is not wasted. Unlike :meth:`_grow`,
+        this also limits the wait for steps that have no timeout: the lookup of the host name, and
+        the user's credential provider or connection class.
         """
-        handshake_ends_at = now_seconds() + self._handshake_seconds
-        opening = Outcome(partial(self._grow, thread, handshake_ends_at))
+        opening = Outcome(partial(self._grow, place, now_seconds() + self._handshake_seconds))
+
+        def open_and_wake() -> None:
+            opening.produce()
+            place.wakeup.wake()
+
         try:
-            run_in_background(opening.produce, "fencedlock-connect")
-            if wait_without_mutexes(partial(opening.wait, until - now_seconds())):
-                return opening.take()
+            run_in_background(open_and_wake, "fencedlock-connect")
+            while not opening.wait(0.0):
+                wire = self._take_idle(place.overdue_at)
+                if wire is not None:
+                    return wire
+                if not deadline.left():
+                    raise self._connector.unfinished_error()
+                seconds = min(deadline.left(), POLL_SECONDS)
+                wait_without_mutexes(partial(place.wakeup.wait, seconds))
+            return opening.take()
         finally:
             opening.abandon(self._add_idle)
-        with suppress(IndexError):
-            return self._idle.pop()
-        raise self._connector.unfinished_error()
 
     def _add_idle(self, wire: Wire) -> None:
         self._idle.append(wire)
-        self._wake_waiter_or_close()
+        self._wake_waiters_or_close()
 
     def open_dedicated(self, timeout_seconds: float) -> Wire:
         """Open a dedicated connection, which the caller must later pass to :meth:`drop`.
@@ -486,7 +552,7 @@ class Connections:
         with suppress(ValueError):
             self._idle.remove(wire)  # Interrupts: finish later. It may just have been returned.
         self._end(wire)
-        self._wake_waiter_or_close()
+        self._wake_waiters_or_close()
 
     def _end(self, wire: Wire) -> None:
         # This may have been the last connection that could reveal a restart of the server.
@@ -501,24 +567,25 @@ class Connections:
         self._known.discard(reference)
         self._kept.discard(reference)
 
-    def _wake_waiter_or_close(self) -> None:
-        """Wake the first waiting thread, because a connection is idle or can be opened.
+    def _wake_waiters_or_close(self) -> None:
+        """Wake the threads for which a connection is reserved, or else the first waiting thread.
 
         If the pool is closed, close the idle connections instead.
         """
         if self._closed:
             self.close_idle()
             return
-        for wakeup in list(self._waiting):
-            wakeup.wake()
-            return
+        for place in self._reserving(now_seconds()) or self._waiting[:1]:
+            if not place.wakeup.woken:
+                place.wakeup.wake()
 
     def was_disconnected(self) -> bool:
         """Return True if a connection, even an idle one, has ended since the last call."""
-        for wire in self._idle.copy():
-            used_at = wire.used_at
+        idle = {wire: wire.used_at for wire in self._idle.copy()}
+        readable = readable_among([wire.sock for wire in idle])
+        for wire, used_at in idle.items():
             # If a request has taken the connection meanwhile, the readable data is its reply.
-            if wire.is_readable() and wire in self._idle.copy() and wire.used_at == used_at:
+            if wire.sock in readable and wire in self._idle.copy() and wire.used_at == used_at:
                 self._callbacks.on_failure()
                 self.close_idle()
         if not self._has_lost_one:
@@ -531,16 +598,18 @@ class Connections:
 
         Return the local time at which to call this again, or None if at most one is left.
         """
+        self._heartbeat_thread = threading.get_ident()
         if now >= self._trim_at:
+            time_slice = Deadline(TRIM_SECONDS)
             self._trim_at = now + IDLE_SECONDS
             for wire in self._idle[:-1]:  # The last one is the next to be taken.
-                if now - wire.used_at >= IDLE_SECONDS:
+                if now - wire.used_at >= IDLE_SECONDS and time_slice.left():
                     try:
                         self._idle.remove(wire)
                     except ValueError:
                         continue  # Another thread has taken it meanwhile.
                     self._close(wire)
-                    self._wake_waiter_or_close()
+                    self._wake_waiters_or_close()
         return self._trim_at if len(self._idle) > 1 else None
 
     def close(self) -> None:
@@ -645,6 +714,7 @@ class ConfirmedConnections(Connections):
                 exchange=exchange,
                 repack=repack,
                 arguments=arguments,
+                urgent=urgent,
             )
         wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
         wait = pack("WAIT", str(self._min_replicas), str(wait_ms))

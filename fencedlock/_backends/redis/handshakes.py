@@ -11,9 +11,11 @@ would then start more and more handshakes, and finish none.
 from __future__ import annotations
 
 import threading
+from collections.abc import Hashable
 from itertools import takewhile
 
 from fencedlock._backends.progress import Progress
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import now_seconds
 
 ROUND_TRIP_SECONDS = 0.01
@@ -25,9 +27,19 @@ A handshake with a distant server mostly waits, and each connection serves few r
 STALLED_SECONDS = 0.5
 """The age at which a handshake no longer counts, because it may hang."""
 
+PATIENT_SECONDS = 2.0
+"""For a request with a shorter timeout, :data:`STALLED_SECONDS` is reduced in proportion.
+
+Otherwise one handshake that hangs would use up the whole time of all such requests.
+"""
+
 
 class Handshakes:
-    """The handshakes that are running, by the thread that has asked for the connection.
+    """The handshakes that are running.
+
+    The key of a handshake is the id of the caller's thread if that thread runs the handshake, and
+    otherwise a new object. A thread never waits for its own key, because it has been interrupted
+    in that handshake.
 
     Interrupts: reentrant. There is no mutex, because each change is one operation on a dict. An
     entry that an interrupt leaves behind stops counting like that of a stalled handshake.
@@ -35,37 +47,32 @@ class Handshakes:
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress
-        self._began_at: dict[int, float] = {}
+        self._began_at: dict[Hashable, float] = {}
 
-    def begin(self) -> None:
-        """Count a handshake for the calling thread, whatever the limit.
+    def begin(self, key: Hashable) -> None:
+        """Count a handshake, whatever the limit."""
+        self._began_at[key] = now_seconds()
 
-        This replaces an earlier handshake of the thread. The thread has either given up on that
-        handshake, or is running a signal handler or a finalizer in the middle of it.
-        """
-        thread = threading.get_ident()
-        self.end(thread)
-        self._began_at[thread] = now_seconds()
-
-    def try_begin(self) -> bool:
-        """Like :meth:`begin`, but return False if there is no room for another handshake."""
-        thread = threading.get_ident()
-        if not self._has_room_for(thread):
+    def try_begin(self, key: Hashable, timeout_seconds: float) -> bool:
+        """Like :meth:`begin`, but return False if a request with this timeout should wait."""
+        self.end(threading.get_ident())
+        patience = min(1.0, max(timeout_seconds, MIN_REQUEST_SECONDS) / PATIENT_SECONDS)
+        since = now_seconds() - patience * STALLED_SECONDS
+        if not self._has_room_for(key, since):
             return False
         # Without the GIL, a whole burst can pass that check at once. The first to be counted wins.
-        self.begin()
-        if self._has_room_for(thread):
+        self.begin(key)
+        if self._has_room_for(key, since):
             return True
-        self.end(thread)
+        self.end(key)
         return False
 
-    def _has_room_for(self, thread: int) -> bool:
-        """Return True if the handshakes that were counted before this thread's leave room."""
-        since = now_seconds() - STALLED_SECONDS
-        earlier = takewhile(lambda entry: entry[0] != thread, self._began_at.copy().items())
+    def _has_room_for(self, key: Hashable, since: float) -> bool:
+        """Return True if the handshakes that began between this time and this key leave room."""
+        earlier = takewhile(lambda entry: entry[0] != key, self._began_at.copy().items())
         running = [began_at for _, began_at in earlier if began_at > since]
         return len(running) * ROUND_TRIP_SECONDS <= (self._progress.round_trip_seconds or 0.0)
 
-    def end(self, thread: int) -> None:
-        """Stop counting the handshake of this thread. Any thread may call this."""
-        self._began_at.pop(thread, None)
+    def end(self, key: Hashable) -> None:
+        """Stop counting a handshake. Any thread may call this."""
+        self._began_at.pop(key, None)

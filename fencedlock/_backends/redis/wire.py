@@ -22,7 +22,6 @@ from fencedlock._platform.sockets import (
     Poll,
     call_within,
     is_plain,
-    is_readable,
     limit_waiting,
     make_poll,
     poll_within,
@@ -75,6 +74,7 @@ class BoundedSocket:
         self._give_up_at = give_up_at
         self._bytes_left = _MAX_BYTES
         self._asked_at = 0.0
+        self._read_at = 0.0
 
     def allow(self, seconds: float, max_bytes: int = _MAX_BYTES) -> None:
         """Allow the next reply to have up to ``max_bytes``, and to take ``seconds`` from now."""
@@ -96,6 +96,9 @@ class BoundedSocket:
         return size
 
     def _read(self, read: Callable[[], _T]) -> _T:
+        # One read may end late, because a busy process may find a reply that has arrived in time.
+        if self._read_at > self._give_up_at:
+            raise TimeoutError("the response arrives too slowly")
         left_seconds = self._give_up_at - now_seconds()
         if self.sock.gettimeout() is not None:
             return call_within(self.sock, read, left_seconds)
@@ -106,8 +109,9 @@ class BoundedSocket:
 
     def _count(self, size: int) -> None:
         self._bytes_left -= size
-        if self._bytes_left < 0 or now_seconds() > self._give_up_at:
-            raise TimeoutError("the response is too large or arrives too slowly")
+        self._read_at = now_seconds()
+        if self._bytes_left < 0:
+            raise TimeoutError("the response is too large")
         if size and self._on_data is not None:
             self._on_data(self._asked_at)
 
@@ -128,7 +132,7 @@ class Wire:
 
     It has no mutex, because it belongs to the one thread or event loop that took it from
     :class:`Connections`, and only that user changes its fields. Other threads may call
-    :meth:`is_readable` and :meth:`hang_up`.
+    :meth:`hang_up`, and poll the socket.
     """
 
     __slots__ = (
@@ -230,13 +234,6 @@ class Wire:
     def _send_large(self, packed: bytes) -> None:
         send_within(self.sock, packed, self.timeout_seconds)
         limit_waiting(self.sock, self.timeout_seconds)
-
-    def is_readable(self) -> bool:
-        """Return True if data has arrived or the connection has ended. This does not block."""
-        try:
-            return is_readable(self.sock.fileno())
-        except (OSError, ValueError):
-            return True  # Another thread has closed the socket.
 
     def post(self, packed: bytes) -> None:
         """Send a command without reading the reply. A broken connection shows when it is read."""

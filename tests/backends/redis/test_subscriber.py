@@ -24,7 +24,7 @@ import fencedlock
 from fencedlock._backends.redis.subscriber import _Stream
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import is_owned
-from fencedlock._platform.sockets import is_readable
+from fencedlock._platform.sockets import make_poll
 from fencedlock._platform.wakeup import Wakeup
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender, NewProxy
@@ -483,7 +483,7 @@ def test_a_signal_handler_can_acquire_in_the_middle_of_a_notification(
             # The stream may be readable because of a message from the previous round. Redis has
             # sent the new notification by the time that it responds to another request.
             theirs.locked()
-            eventually(lambda: is_readable(stream.descriptor))
+            eventually(lambda: make_poll(stream.descriptor).poll(0))
             handler = Handler(number, handle)
             handler.run(partial(stream.read_until, Wakeup(), now_seconds(), to_the_end=True))
             assert not timeouts

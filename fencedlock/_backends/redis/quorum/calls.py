@@ -194,7 +194,7 @@ def ask_all(
         is_enough: Returns True if the results so far are sufficient.
         grace_seconds: How long to wait for the other servers after that. Half of the time that has
             passed is used instead if it is longer.
-        urgent: Use the threads that are reserved for automatic renewals.
+        urgent: Use the threads that are reserved for automatic renewals and keepalives.
     """
     results: list[object] = [None if call is None else UNDECIDED for call in calls]
     began_at = now_seconds()
