@@ -120,7 +120,9 @@ class Heartbeat:
             self._warn_of_settings()
         self._maintain()
         self._end_stalled_batches(now)
-        self._scheduler.run_liveness_check(now, partial(self._monitor.check, self._spare_seconds))
+        if not self._overdue:  # In a busy process, a check takes as long as a round trip.
+            check = partial(self._monitor.check, self._spare_seconds)
+            self._scheduler.run_liveness_check(now, check)
 
     def _most_urgent(self, due: list[Hold | Claim]) -> list[Hold | Claim]:
         """Return the targets for one round trip, and keep the others for the next rounds.

@@ -10,9 +10,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Hashable
-from functools import cache
+from functools import cache, partial
 
-from fencedlock._core.claims import BoundLock, Claim, QueuedLock
+from fencedlock._core.claims import BoundLock, Claim, QueuedLock, client_id_of
 from fencedlock._core.info import Detail, grant_of
 from fencedlock._core.messages import who
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -30,9 +30,12 @@ DELAY_PER_WAITER_SECONDS = 0.05
 MAX_DELAY_SECONDS = 1.0
 """How long a claim that is far back in a queue leaves the checks to the waiters ahead of it."""
 
-LOCKS_PER_CHECK = 500
+LOCKS_PER_CHECK = 100
 CLAIMS_PER_CHECK = 5000
 """With more awaited locks or waiting claims than this, checks get rarer in proportion."""
+
+BACKLOG_SPEEDUP = 5
+"""How much sooner such a check is repeated if it has not had the time for all its requests."""
 
 INSPECT_SECONDS = 0.5
 """The timeout for asking who holds a lock, and for freeing it."""
@@ -69,13 +72,25 @@ def _interval_seconds(ahead: list[Neighbour] | None) -> float:
 
 def holder_has_ended(state: ClientState, claim: Claim) -> bool:
     """Return True if the server has reported a holder to this claim whose process has ended."""
-    if not state.takes_over:
+    holders = _processes_of(state, client_id_of(claim.holder_id)) if state.takes_over else []
+    return True in [process.has_ended() for process in holders]
+
+
+def _processes_of(state: ClientState, client_ids: str) -> list[Neighbour]:
+    """Return the other processes on this host among a comma-separated list of clients."""
+    found = [neighbour_of(client_id, state.client_id) for client_id in client_ids.split(",")]
+    return [process for process in found if process is not None]
+
+
+def _has_ended_within(time_slice: Deadline, process: Neighbour) -> bool:
+    """Like ``Neighbour.has_ended``, but once the time is over, trust a process id that exists.
+
+    Reading ``/proc`` gives up the GIL three times. In a busy process, doing so for dozens of
+    neighbours would keep the heartbeat from its renewals.
+    """
+    if not time_slice.left() and process.has_pid():
         return False
-    for holder_id in claim.holder_id.split(","):
-        process = neighbour_of(holder_id, state.client_id)
-        if process is not None and process.has_ended():
-            return True
-    return False
+    return process.has_ended()
 
 
 def take_over(
@@ -83,14 +98,17 @@ def take_over(
     bound: BoundLock,
     timeout_seconds: float = INSPECT_SECONDS,
     claim_id: str = "",
+    has_ended: Callable[[Neighbour], bool] | None = None,
 ) -> list[Neighbour] | None:
     """End every hold of this lock whose process has ended, and remove such waiters on etcd.
+
+    ``has_ended`` lets the calls for several locks share their checks of a process.
 
     Returns:
         The other processes on this host that may hold the lock before the claim ``claim_id`` does,
         beginning with the nearest in the queue. None if a request has failed.
     """
-    has_ended = cache(Neighbour.has_ended)  # one process may hold many permits
+    has_ended = has_ended or cache(Neighbour.has_ended)  # one process may hold many permits
     processes: list[Neighbour | None] = []
     try:
         info = bound.inspect(timeout_seconds, Detail.QUEUE)
@@ -104,7 +122,7 @@ def take_over(
                 != holder.acquisition_id
             ):
                 # The process passed the lock on before it ended, possibly with the same token.
-                return take_over(state, bound, timeout_seconds, claim_id)
+                return take_over(state, bound, timeout_seconds, claim_id, has_ended)
             elif bound.force_release(grant_of(holder), timeout_seconds):
                 text = "lock %r was taken from %s, because that process has exited (token %d)"
                 logger.warning(
@@ -151,7 +169,6 @@ class LivenessMonitor:
         now = now_seconds()
         if now < self._earliest_check_at:
             return self._earliest_check_at
-        time_slice = Deadline(LIVENESS_CHECK_SECONDS)
         claims = self._state.registered_claims()
         queued = [claim for claim in claims if claim.has_queued]
         starts = _start_times(queued)
@@ -159,46 +176,58 @@ class LivenessMonitor:
         watched_before = self._ahead
         self._ahead = {claim: watched_before.get(claim) for claim in oldest.values()}
         self._rest_until = {bound: at for bound, at in self._rest_until.items() if at > now}
-        ended = self._ended_among([ahead for ahead in self._ahead.values() if ahead])
+        processes_of = cache(partial(_processes_of, self._state))
+        holders = {claim: processes_of(client_id_of(claim.holder_id)) for claim in self._ahead}
+        has_ended = cache(partial(_has_ended_within, Deadline(LIVENESS_CHECK_SECONDS)))
+        ended = set(filter(has_ended, self._suspects(set().union(*holders.values()))))
+        cost = max(len(starts) / LOCKS_PER_CHECK, len(claims) / CLAIMS_PER_CHECK)
+        time_slice = Deadline(LIVENESS_CHECK_SECONDS)
         for claim, ahead in self._ahead.items():
             if ahead is None:
                 # Most waits end before their second check, and so cost no request.
                 is_due = claim in watched_before and claim.bound not in self._rest_until
             else:
                 is_due = not ended.isdisjoint(ahead)
+            if not is_due and ended.isdisjoint(holders[claim]):
+                continue
+            if not time_slice.left():
+                cost /= BACKLOG_SPEEDUP
+                break
             server = self._state.backend.server_of(claim.bound)
-            may_send = time_slice.left() and now >= self._pause_until.get(server, 0.0)
-            if may_send and (is_due or holder_has_ended(self._state, claim)):
-                found = self._take_over(claim, min(INSPECT_SECONDS, spare_seconds() / 2))
+            if now >= self._pause_until.get(server, 0.0):
+                found = self._take_over(claim, min(INSPECT_SECONDS, spare_seconds() / 2), has_ended)
                 if found is None:
                     self._ahead[claim] = None
                     self._pause_until[server] = now + ERROR_PAUSE_SECONDS
                 else:
                     self._ahead[claim] = [process for process in found if process not in ended]
-        cost = max(len(starts) / LOCKS_PER_CHECK, len(claims) / CLAIMS_PER_CHECK)
         self._earliest_check_at = now + LIVENESS_CHECK_SECONDS * cost
         due_times = [now + _interval_seconds(ahead) for ahead in self._ahead.values()]
         due_times += [max(at, now + LIVENESS_CHECK_SECONDS) for at in starts.values() if at > now]
         return max(min(due_times, default=math.inf), self._earliest_check_at)
 
-    def _take_over(self, claim: Claim, timeout_seconds: float) -> list[Neighbour] | None:
+    def _take_over(
+        self, claim: Claim, timeout_seconds: float, has_ended: Callable[[Neighbour], bool]
+    ) -> list[Neighbour] | None:
         claim.saw_holder("")  # the same report must not trigger another request
         began_at = time.thread_time()
-        found = take_over(self._state, claim.bound, timeout_seconds, claim.id)
+        found = take_over(self._state, claim.bound, timeout_seconds, claim.id, has_ended)
         cpu_seconds = time.thread_time() - began_at
         if cpu_seconds > LIVENESS_CHECK_SECONDS / 10:
             self._rest_until[claim.bound] = now_seconds() + REST_FACTOR * cpu_seconds
         return found
 
-    def _ended_among(self, queues: list[list[Neighbour]]) -> set[Neighbour]:
-        """Return those of these processes that are found to have ended.
+    def _suspects(self, holders: set[Neighbour]) -> list[Neighbour]:
+        """Return the processes to check. Their order varies, because the time may run out.
 
         A zombie still has its process id. Only ``/proc`` reveals it, and reading that is slow. So
-        each check reads it for the first two processes of a queue, and for one other in rotation.
+        each check reads it for the holders that the server has reported, for the first two
+        processes of a queue, and for one other in rotation.
         """
         self._checks += 1
-        suspects = {process for process in set().union(*queues) if not process.has_pid()}
+        queues = [ahead for ahead in self._ahead.values() if ahead]
+        suspects = holders | {process for process in set().union(*queues) if not process.has_pid()}
         for processes in queues:
             suspects.update(processes[:2])
             suspects.add(processes[self._checks % len(processes)])
-        return {process for process in suspects if process.has_ended()}
+        return sorted(suspects, key=lambda process: hash((self._checks, process)))
