@@ -50,6 +50,6 @@ def as_one_select(statements: list[str]) -> str:
     """Combine statements that each select one expression. Each value becomes a column.
 
     psycopg gives up the GIL for the result of every statement. In a busy process, the results of 50
-    statements would take longer to read than a lease lasts.
+    statements can take seconds to read.
     """
     return "SELECT " + ", ".join([each.removeprefix("SELECT ") for each in statements])
