@@ -9,7 +9,7 @@ import re
 
 _UNKNOWN_NAME = re.compile("errors resolving|DNS resolution failed")
 
-_NOT_CONNECTED = "failed to connect to all addresses"
+NOT_CONNECTED = "failed to connect to all addresses"
 """Begins the text of a call that was not sent. The rest says why, and may describe a timeout."""
 
 _ADVICE = {
@@ -32,7 +32,7 @@ def advice_for(details: str, *, uses_tls: bool) -> str:
     """Return what to check after this error of gRPC, or nothing if etcd may only be slow."""
     if _UNKNOWN_NAME.search(details):
         return "check the host name"
-    if _NOT_CONNECTED not in details:
+    if NOT_CONNECTED not in details:
         return ""
     for pattern, advice in _ADVICE.items():
         if re.search(pattern, details):

@@ -5,28 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from fencedlock._platform.interrupts import Mutex, is_owned, raise_if_handlers
-from fencedlock._platform.waits import acquire_within
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import Event, Mutex, is_owned, raise_if_handlers
+from fencedlock._platform.waits import SLICE_SECONDS, acquire_within
 from fencedlock.errors import BackendUnavailableError
 
 _Result = TypeVar("_Result")
 
 
-def call_under(
-    mutex: Mutex, timeout_seconds: float, other: str, action: Callable[[], _Result]
-) -> _Result:
-    """Call ``action`` while holding a reentrant mutex, and return its result.
-
-    The action may send requests. Raises BackendUnavailableError if another thread keeps the mutex
-    until the timeout. ``other`` describes the work of that thread for the error message.
+def call_under(mutex: Mutex, action: Callable[[], _Result]) -> _Result:
+    """Call ``action`` while holding a reentrant mutex. Unlike ``with``, this blocks on the mutex.
 
     Interrupts: no call. A context manager would have to call ``__exit__`` to release the mutex.
     """
     if is_owned(mutex):  # An interrupt in a nested call must not release the outer call's mutex.
         return action()
     try:
-        if not acquire_within(mutex, timeout_seconds):
-            raise BackendUnavailableError(f"timed out waiting for {other}: etcd did not respond")
+        acquire_within(mutex)
         return action()
     finally:
         # Interrupts: no call. Try to release, instead of asking whether the mutex is held.
@@ -34,3 +29,68 @@ def call_under(
             mutex.release()
         except RuntimeError as error:
             raise_if_handlers(error)
+
+
+class SingleFlight:
+    """Lets one thread send a request whose result many threads need, such as a login.
+
+    The other threads are woken together, and look at the result without the mutex. If they blocked
+    on the mutex, they would pass it one at a time, each after a wait for the GIL. The name is that
+    of Go's ``singleflight`` package.
+
+    Args:
+        mutex: Is held during the request.
+        purpose: Describes the request in the error of a thread that has waited for it in vain.
+    """
+
+    def __init__(self, mutex: Mutex, purpose: str) -> None:
+        self._mutex = mutex
+        self._purpose = purpose
+        self._waiters: list[Event] = []
+        """Any thread changes this list, in single operations and without the mutex."""
+
+    def obtain(
+        self,
+        find: Callable[[], _Result | None],
+        request: Callable[[], _Result],
+        timeout_seconds: float,
+    ) -> _Result:
+        """Return what ``find`` returns. If that is None, return the result of ``request``.
+
+        Raises BackendUnavailableError if the requests of other threads last until the timeout.
+        """
+        give_up_at = now_seconds() + timeout_seconds
+        while (result := find()) is None:
+            if is_owned(self._mutex):  # A signal handler or a finalizer has interrupted a request.
+                return request()
+            ended = Event()
+            self._waiters.append(ended)
+            if (result := self._request_if_free(find, request)) is not None:
+                break
+            seconds_left = give_up_at - now_seconds()
+            if seconds_left <= 0:
+                raise BackendUnavailableError(
+                    f"timed out waiting for {self._purpose}: etcd did not respond"
+                )
+            ended.wait(min(seconds_left, SLICE_SECONDS))  # An interrupt may skip the wake-up.
+        return result
+
+    def _request_if_free(
+        self, find: Callable[[], _Result | None], request: Callable[[], _Result]
+    ) -> _Result | None:
+        try:
+            if not self._mutex.acquire(False):
+                return None
+            result = find()
+            return request() if result is None else result
+        finally:
+            # Interrupts: no call, as in call_under.
+            try:
+                self._mutex.release()
+            except RuntimeError as error:
+                raise_if_handlers(error)
+            else:
+                waiters = self._waiters
+                self._waiters = []
+                for ended in waiters:
+                    ended.set()
