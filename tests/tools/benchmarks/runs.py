@@ -20,7 +20,7 @@ from tests.tools.benchmarks.peers import MODULES
 def describe_run(command: list[str], families: Iterable[str]) -> str:
     """Return the command that repeats this run, and the versions that it was made with."""
     facts = [f"Python {platform.python_version()}", f"{os.cpu_count()} CPUs", platform.system()]
-    for family in families:
+    for family in dict.fromkeys(each.removesuffix("-tls") for each in families):
         output = subprocess.check_output([_program(family), "--version"], text=True)
         facts.append(output.splitlines()[0])
     for package in ("redis", "hiredis", "grpcio", "psycopg", *MODULES):

@@ -26,11 +26,16 @@ from tests.support.programs import ROOT
 from tests.tools.benchmarks.peers import installed
 from tests.tools.benchmarks.runs import describe_run
 from tests.tools.benchmarks.saturation_worker import PEER, Result, Workload
-from tests.tools.benchmarks.servers import new_postgresql, new_server
+from tests.tools.benchmarks.servers import new_etcd_with_tls, new_postgresql, new_server
 from tests.tools.benchmarks.tables import Table, median_cell, ratio
 from tests.tools.benchmarks.turns import label_of
 
-SERVERS = {"redis": "Redis", "postgresql": "PostgreSQL", "etcd": "etcd"}
+SERVERS = {
+    "redis": "Redis",
+    "postgresql": "PostgreSQL",
+    "etcd": "etcd",
+    "etcd-tls": "etcd with TLS",
+}
 
 ROUNDS = 3
 """How often two checkouts take turns."""
@@ -65,6 +70,8 @@ COMPARISONS = [
 
 
 def start_server(family: str) -> AbstractContextManager[Any]:
+    if family == "etcd-tls":
+        return new_etcd_with_tls()
     return new_postgresql(with_pooler=False) if family == "postgresql" else new_server(family)
 
 

@@ -11,7 +11,9 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import trustme
 
 from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.postgresql_programs import run
@@ -30,17 +32,35 @@ DatabaseServer = PostgreSQLLockServer | PgBouncerServer
 
 
 @contextmanager
-def new_server(family: str) -> Iterator[Any]:
+def new_server(family: str, **settings: str) -> Iterator[Any]:
     in_memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
     with tempfile.TemporaryDirectory(prefix="flb", dir=in_memory) as folder:
         if family == "etcd":
-            server: Any = EtcdServer(Path(folder), any_etcd())
+            server: Any = EtcdServer(Path(folder), any_etcd(), **settings)
         else:
-            server = RedisServer(Path(folder), find_redis_server(any_redis_server()))
+            server = RedisServer(Path(folder), find_redis_server(any_redis_server()), **settings)
         try:
             yield server.start()
         finally:
             server.kill()
+
+
+class EtcdWithTLS(NamedTuple):
+    pid: int
+    port: int
+    url: str
+
+
+@contextmanager
+def new_etcd_with_tls() -> Iterator[EtcdWithTLS]:
+    authority = trustme.CA()
+    certificate = authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem
+    with (
+        authority.cert_pem.tempfile() as ca,
+        certificate.tempfile() as own,
+        new_server("etcd", cert_file=own, key_file=own) as server,
+    ):
+        yield EtcdWithTLS(server.process.pid, server.port, f"etcds://{server.endpoint}?ca={ca}")
 
 
 @contextmanager
