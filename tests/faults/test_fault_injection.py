@@ -38,19 +38,13 @@ NAMES = tuple(
 OF_POSTGRESQL = [kind for kind in TARGETS if kind.startswith(("postgresql", "pgbouncer"))]
 FIRST_SERVERS = ["valkey", "etcd35"]
 OTHER_SERVERS = [kind for kind in TARGETS if kind not in OF_POSTGRESQL + FIRST_SERVERS]
-
-
-def survivable_by(kind: str) -> tuple[str, ...]:
-    """Return the faults under which this kind of server is expected to keep all guarantees."""
-    fatal = {"step-server-clock"}
-    if kind == "etcd35":  # etcd 3.5.1 may lose data when it is killed (etcd issue 13766)
-        fatal.add("restart-server")
-    return tuple(name for name in NAMES if name not in fatal)
+SURVIVABLE = tuple(name for name in NAMES if name != "step-server-clock")
+"""The faults under which the servers are expected to keep all guarantees."""
 
 
 @pytest.mark.parametrize("kind", [*FIRST_SERVERS, *for_release(*OTHER_SERVERS)])
 def test_guarantees_hold_under_combined_faults(kind: str, run: Callable[..., Report]) -> None:
-    report = run(kind, survivable_by(kind), 1, SECONDS)
+    report = run(kind, SURVIVABLE, 1, SECONDS)
     assert not report.violations, "\n".join(map(str, report.violations))
     assert report.grants > 0
     assert report.writes > 0
@@ -141,7 +135,7 @@ def test_guarantees_hold_on_postgresql_with_standbys(
 def test_shared_lock_guarantees_hold_under_combined_faults(
     kind: str, run: Callable[..., Report]
 ) -> None:
-    report = run(kind, survivable_by(kind), 1, SECONDS, shared_locks=True)
+    report = run(kind, SURVIVABLE, 1, SECONDS, shared_locks=True)
     assert not report.violations, "\n".join(map(str, report.violations))
     assert report.grants > 0
     assert report.faults > 0
@@ -167,7 +161,7 @@ def test_shared_lock_guarantees_hold_under_combined_faults_on_postgresql(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "nemesis"),
-    [("redis6", "step-server-clock"), ("redis", "partition"), ("etcd", "partition")],
+    [("valkey", "step-server-clock"), ("redis", "partition"), ("etcd", "partition")],
 )
 def test_guarantees_hold_under_partitions_and_server_clock_steps(
     kind: str, nemesis: str, run: Callable[..., Report]

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import itertools
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.etcd_servers import EtcdServer, any_etcd, find_etcd
-from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
+from tests.support.postgresql_programs import installed_programs
+from tests.support.postgresql_servers import (
+    PgBouncerServer,
+    PostgreSQLLockServer,
+    any_postgresql,
+    find_pgbouncer,
+)
+from tests.support.server_programs import version_of
 from tests.support.servers import (
+    REDIS_KINDS,
     SERVER_KINDS,
     TOPOLOGIES,
     LockServer,
@@ -25,7 +34,7 @@ SLOW_POSTGRESQL = pytest.param("postgresql", marks=pytest.mark.slow)
 """The family PostgreSQL, as a parameter that is marked as slow."""
 
 SLOW_POSTGRESQL18 = pytest.param("postgresql18", marks=pytest.mark.slow)
-"""The kind of PostgreSQL that comes with a wheel, as a parameter that is marked as slow."""
+"""The kind ``postgresql18``, as a parameter that is marked as slow."""
 
 _numbers = itertools.count(1)
 
@@ -43,6 +52,31 @@ def contract_kinds_and(*others: str) -> list[Any]:
 def any_kind_of(family: str) -> str:
     """Return the kind of server to use when any server of this family will do."""
     return {"redis": any_redis_server, "etcd": any_etcd, "postgresql": any_postgresql}[family]()
+
+
+def program_of(kind: str) -> str:
+    """Return the path of this kind of server's program. Skip the test if there is none here."""
+    if kind.startswith("etcd"):
+        return find_etcd(kind)
+    if kind.startswith("postgresql"):  # find_postgresql may have to copy the whole installation.
+        folder = installed_programs(kind) or installed_programs("postgresql")
+        return str(folder / "postgres") if folder else pytest.skip("there is no PostgreSQL")
+    return find_pgbouncer() if kind == "pgbouncer" else find_redis_server(kind)
+
+
+def describe_versions() -> str:
+    """Return a line with the version of each kind of server."""
+    kinds = (*REDIS_KINDS, "etcd", "etcd35", "postgresql", "postgresql18", "pgbouncer")
+    return ", ".join(f"{kind} {_describe_version(kind)}" for kind in kinds)
+
+
+def _describe_version(kind: str) -> str:
+    try:
+        return ".".join(map(str, version_of(program_of(kind))))
+    except pytest.skip.Exception:
+        return "(missing)"
+    except (OSError, subprocess.SubprocessError):
+        return "(does not run)"
 
 
 def make_server(folder: Path, kind: str, **settings: str) -> Any:

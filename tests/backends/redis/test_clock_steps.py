@@ -16,7 +16,7 @@ from tests.support.any_server import make_server
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
-from tests.tools.faults.clocks import WallClock, why_not
+from tests.tools.faults.clocks import WallClock, why_not_valkey
 
 STEP_SECONDS = 300
 YEAR_SECONDS = 365 * 86400
@@ -40,11 +40,11 @@ class _Clocked:
 
 @pytest.fixture
 def clocked(short_folder: Path, tmp_path: Path) -> Iterator[_Clocked]:
-    reason = why_not()
+    reason = why_not_valkey()
     if reason:
         pytest.skip(reason)
     clock = WallClock(tmp_path / "clock")
-    server = make_server(short_folder, "redis6")
+    server = make_server(short_folder, "valkey")
     server.environment.update(clock.environment)
     yield _Clocked(server.start(), clock)
     server.kill()

@@ -31,7 +31,7 @@ TARGETS: dict[str, Callable[[Path], Target]] = {
     "quorum": QuorumTarget,
     "etcd": partial(EtcdTarget, kind="etcd"),
     "etcd35": partial(EtcdTarget, kind="etcd35"),
-    "etcd-cluster": partial(EtcdClusterTarget, kind="etcd"),
+    "etcd-cluster": partial(EtcdClusterTarget, kind="etcd35"),
     "postgresql": PostgreSQLTarget,
     "postgresql-nondurable": NonDurableTarget,
     "postgresql-sync": SynchronousTarget,
@@ -43,7 +43,7 @@ TARGETS: dict[str, Callable[[Path], Target]] = {
 }
 
 DEPLOYMENTS = (
-    *("valkey", "sentinel", "sentinel-confirmed", "cluster", "quorum", "etcd", "etcd-cluster"),
+    *("valkey", "sentinel", "sentinel-confirmed", "cluster", "quorum", "etcd35", "etcd-cluster"),
     *("postgresql", "postgresql-nondurable", "postgresql-sync", "postgresql-async"),
     *("pgbouncer", "pgbouncer-listen"),
 )

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import fencedlock
-from tests.support.servers import find_redis_server, has_redis_server
+from tests.support.servers import find_redis_server
 from tests.tools.faults import clocks
 from tests.tools.faults.nemeses import EVERYBODY, NEMESES, Deed, Nemesis
 from tests.tools.faults.rules import Bounds
@@ -78,10 +78,10 @@ class QuorumTarget(Target):
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.members = servers_in(folder, 3, Server)
-        if clocks.why_not() is None and has_redis_server("redis6"):
+        if clocks.why_not_valkey() is None:
             self.clock = clocks.WallClock(folder / "server-clock")
             self.members[0] = Server(
-                self.members[0].folder, find_redis_server("redis6"), self.clock.environment
+                self.members[0].folder, find_redis_server("valkey"), self.clock.environment
             )
 
     def use_ample_lease(self, lease_seconds: float, socket_timeout_seconds: float) -> None:
