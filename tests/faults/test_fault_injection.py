@@ -67,9 +67,10 @@ def test_guarantees_hold_under_combined_faults_on_postgresql(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["postgresql", "pgbouncer"])
+@pytest.mark.parametrize("kind", ["postgresql", "pgbouncer", "etcd-cluster"])
 def test_guarantees_hold_while_commits_are_shared(kind: str, run: Callable[..., Report]) -> None:
-    nemeses = ("cut", "restart-server", "interrupt-client", "cancel-queries")
+    special = "late-packets" if kind == "etcd-cluster" else "cancel-queries"
+    nemeses = ("cut", "restart-server", "interrupt-client", special)
     report = run(kind, nemeses, 1, SECONDS, is_busy=True)
     assert not report.violations, "\n".join(map(str, report.violations))
     assert report.faults > 0

@@ -85,7 +85,7 @@ def main() -> int:
     parser.add_argument(
         "--busy",
         action="store_true",
-        help="add many callers and names, and a slow disk, so that PostgreSQL shares commits",
+        help="add many callers and names, so that PostgreSQL or etcd shares commits",
     )
     parser.add_argument(
         "--slow-links",
@@ -106,8 +106,8 @@ def main() -> int:
     needs_links = options.slow_links or options.short_outages
     if needs_links and options.target.startswith(("sentinel", "cluster", "deployments")):
         parser.error("this option does not work with Sentinel and Cluster, which bypass the links")
-    if options.busy and not options.target.startswith(("postgresql", "pgbouncer")):
-        parser.error("--busy works only with PostgreSQL")
+    if options.busy and not options.target.startswith(("postgresql", "pgbouncer", "etcd")):
+        parser.error("--busy works only with PostgreSQL and etcd")
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
     if options.crowded:
         os.environ[crowds.VARIABLE] = "1"

@@ -225,8 +225,7 @@ class Run:
         """The names that the contenders use all the time."""
         self.schedule = new_names.Schedule(PREFIXES if shared_locks else LOCKS, idle_seconds)
         self.is_busy = is_busy
-        if is_busy:
-            assert isinstance(target, PostgreSQLTarget)
+        if is_busy and isinstance(target, PostgreSQLTarget):
             target.configure(busy_service.SERVER_SETTINGS)
         self.slow_links = slow_links
         if slow_links or SHORT_OUTAGE in nemeses:
@@ -425,7 +424,7 @@ class Run:
         since = now_seconds() - PROBED_WINDOWS * new_names.WINDOW_SECONDS
         names = [*self.names, *self.schedule.names_from(since, PROBED_WINDOWS + 1)]
         if self.is_busy:
-            names += busy_service.NAMES
+            names += busy_service.NAMES + busy_service.SHARED_NAMES
         for slot in self.slots:
             slot.stop()
         exit_seconds = 3 * bounds.settle_seconds + 30  # a busy machine slows down Python's exit

@@ -97,6 +97,7 @@ def _plant(system: System, options: argparse.Namespace) -> None:
     """Plant the bug, and set the options that were not given to the values that show it."""
     plant = system.plants[options.plant]
     plant.plant()
+    options.shared_locks |= plant.shared_locks
     if options.nemeses is None:
         options.nemeses = tuple(name for name in plant.nemeses if name in system.nemeses)
     if options.threads is None:
