@@ -14,7 +14,7 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -24,6 +24,7 @@ import redis
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._backends.etcd.lock import lock_of
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import Waiting
 from fencedlock._platform.clock import now_seconds
@@ -194,6 +195,15 @@ class Observer:
         return len(self._displaced | expired)
 
 
+def etcd_places(claims: Iterable[Claim]) -> set[tuple[bytes, int]]:
+    """Read the key and the position of each entry in the queues of these claims.
+
+    On etcd, callers may renew a lease too, so the times of the keepalives say nothing.
+    """
+    queues = [lock_of(claim).requests.read(now_seconds() + 60) for claim in claims]
+    return {(entry.key, entry.created_at) for queue in queues for entry in queue.entries}
+
+
 def acquire_held(workload: Workload) -> list[Any]:
     if not workload.locks:
         return []
@@ -228,11 +238,16 @@ def measure_fencedlock(workload: Workload, url: str, namespace: str) -> Result:
             asyncio.run_coroutine_threadsafe(wait_in_task(name), loop)
     while len(observer.queued) < workload.waiters:
         time.sleep(0.05)
+    is_etcd = url.startswith("etcd")
+    places = etcd_places(observer.queued.values()) if is_etcd else set()
     time.sleep(workload.settle_seconds)
 
     Load(workload, fencedlock.RLock).run(loop, result)
 
-    result.lost_places = observer.lost_places()
+    if is_etcd:
+        result.lost_places = len(places - etcd_places(observer.queued.values()))
+    else:
+        result.lost_places = observer.lost_places()
     remaining = [lock.remaining() for lock in held]
     result.least_lease_seconds = min(observer.lease_seconds + remaining, default=math.inf)
     for lock in held:
