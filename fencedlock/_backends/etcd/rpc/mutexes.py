@@ -84,7 +84,7 @@ class SingleFlight:
             result = find()
             return request() if result is None else result
         finally:
-            # Interrupts: no call, as in call_under.
+            # Interrupts: no call. See call_under.
             try:
                 self._mutex.release()
             except RuntimeError as error:

@@ -30,12 +30,15 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self._latest: tuple[float, ...] = ()
+        self.shortest_seconds: float = 0.0
+        """The duration of the fastest call so far, or 0 before the first response."""
         self.responded_at: float = 0.0
         self._is_responding = False
 
     def responded(self, seconds: float) -> None:
         """Record that a call has received its response after this time."""
         self._latest = (*self._latest, seconds)[-_SAMPLES:]
+        self.shortest_seconds = min(self.shortest_seconds or seconds, seconds)
         self.responded_at = now_seconds()
         self._is_responding = True
 
