@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import TypeVar
 
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, Mutex, is_owned, raise_if_handlers
 from fencedlock._platform.waits import SLICE_SECONDS, acquire_within
-from fencedlock.errors import BackendUnavailableError
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 _Result = TypeVar("_Result")
 
@@ -31,6 +32,14 @@ def call_under(mutex: Mutex, action: Callable[[], _Result]) -> _Result:
             raise_if_handlers(error)
 
 
+class _Waiter:
+    """A thread that waits for the request of another thread."""
+
+    def __init__(self) -> None:
+        self.ended = Event()
+        self.failure: BackendError | None = None
+
+
 class SingleFlight:
     """Lets one thread send a request whose result many threads need, such as a login.
 
@@ -46,7 +55,7 @@ class SingleFlight:
     def __init__(self, mutex: Mutex, purpose: str) -> None:
         self._mutex = mutex
         self._purpose = purpose
-        self._waiters: list[Event] = []
+        self._waiters: list[_Waiter] = []
         """Any thread changes this list, in single operations and without the mutex."""
 
     def obtain(
@@ -57,32 +66,41 @@ class SingleFlight:
     ) -> _Result:
         """Return what ``find`` returns. If that is None, return the result of ``request``.
 
-        Raises BackendUnavailableError if the requests of other threads last until the timeout.
+        Raises BackendUnavailableError if the requests of other threads last until the timeout. If
+        such a request fails long before its own timeout, this raises a copy of its BackendError.
         """
         give_up_at = now_seconds() + timeout_seconds
         while (result := find()) is None:
             if is_owned(self._mutex):  # A signal handler or a finalizer has interrupted a request.
                 return request()
-            ended = Event()
-            self._waiters.append(ended)
-            if (result := self._request_if_free(find, request)) is not None:
+            waiter = _Waiter()
+            self._waiters.append(waiter)
+            if (result := self._request_if_free(find, request, give_up_at)) is not None:
                 break
             seconds_left = give_up_at - now_seconds()
             if seconds_left <= 0:
                 raise BackendUnavailableError(
                     f"timed out waiting for {self._purpose}: etcd did not respond"
                 )
-            ended.wait(min(seconds_left, SLICE_SECONDS))  # An interrupt may skip the wake-up.
+            waiter.ended.wait(min(seconds_left, SLICE_SECONDS))  # An interrupt may skip set().
+            if waiter.failure is not None:
+                raise copy.copy(waiter.failure)
         return result
 
     def _request_if_free(
-        self, find: Callable[[], _Result | None], request: Callable[[], _Result]
+        self, find: Callable[[], _Result | None], request: Callable[[], _Result], give_up_at: float
     ) -> _Result | None:
+        halfway = (now_seconds() + give_up_at) / 2
+        failure = None
         try:
             if not self._mutex.acquire(False):
                 return None
             result = find()
             return request() if result is None else result
+        except BackendError as error:
+            if now_seconds() < halfway:  # After a timeout, a waiter with more time may succeed.
+                failure = copy.copy(error)
+            raise
         finally:
             # Interrupts: no call. See call_under.
             try:
@@ -92,5 +110,6 @@ class SingleFlight:
             else:
                 waiters = self._waiters
                 self._waiters = []
-                for ended in waiters:
-                    ended.set()
+                for waiter in waiters:
+                    waiter.failure = failure
+                    waiter.ended.set()
