@@ -104,8 +104,9 @@ def workloads(family: str, seconds: float, *, has_metrics: bool) -> list[Workloa
 
 
 def measure(families: list[str], seconds: float, *, has_metrics: bool) -> Table:
+    name = "saturation-etcd" if all("etcd" in each for each in families) else "saturation"
     table = Table(
-        "saturation-metrics" if has_metrics else "saturation",
+        f"{name}-metrics" if has_metrics else name,
         [
             "lock",
             "Callers",
