@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Iterable
 
 from fencedlock._core.claims import KEPT, LOST
 from fencedlock._core.info import DETACHED, Holder, LockInfo
@@ -57,3 +58,11 @@ def blocked_by(info: LockInfo) -> str:
 def counted(count: int, noun: str) -> str:
     """Return the count with the noun in the singular or the plural."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def numbered(failures: Iterable[object]) -> str:
+    """Join the failures of several servers. They get numbers, because they contain semicolons."""
+    texts = [str(failure).rstrip(".") for failure in failures]
+    if len(texts) == 1:
+        return texts[0]
+    return "; ".join([f"({number}) {text}" for number, text in enumerate(texts, 1)])

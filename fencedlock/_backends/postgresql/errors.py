@@ -15,6 +15,7 @@ from fencedlock._core.failures import (
     with_reason,
 )
 from fencedlock._core.formats import newer_format
+from fencedlock._core.messages import numbered
 from fencedlock.errors import (
     BackendError,
     BackendMisconfiguredError,
@@ -37,6 +38,7 @@ _TEMPORARY = ("40", "53", "55", "57", "58")
 # libpq reports no SQLSTATE for a failed connection, so its English messages are matched.
 _NOT_NOW = ("the database system is", "too many", "connection slots", "no more connections")
 _READ_ONLY = ("session is read-only", "hot standby mode")
+_CHECK_ADDRESS = "; check the address, and that PostgreSQL is running"
 _LOGIN = "check the user and the password"
 _ADVICE_BY_REFUSAL = {
     "authentication failed": _LOGIN,
@@ -101,7 +103,7 @@ def unavailable(target: Target, why: str, *, sent: bool) -> BackendUnavailableEr
 
 def no_connection(target: Target, *, was_reached: bool) -> BackendUnavailableError:
     """Return the error for a handshake that has timed out, as it does on the port of Redis."""
-    why = "the connection timed out; check the address, and that PostgreSQL is running"
+    why = f"the connection timed out{_CHECK_ADDRESS}"
     if was_reached:
         why = "the connection timed out; the server may be unreachable, or overloaded"
     if target.password is not None and target.password.is_function:
@@ -147,24 +149,45 @@ def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendEr
         return _not_connected(target, words)
     if [sign for sign in _READ_ONLY if sign in words]:
         # The other hosts of the URL are down, so a failover may be in progress.
-        return _not_connected(target, f"no host is a primary: {words}")
+        return _not_connected(target, f"it is a standby or read-only: {words}")
     for sign, advice in _ADVICE_BY_REFUSAL.items():
         if sign in words:
             return misconfigured(target, f"{words}; {advice}")
     if was_reached:
         return _not_connected(target, words)
-    why = f"{words}; check the address, and that PostgreSQL is running"
+    why = words + _CHECK_ADDRESS
     return as_final(_not_connected(target, why))
 
 
-def of_hosts(errors: list[Exception]) -> Exception:
-    """Return the error that says most about a URL whose hosts have all failed."""
+def of_hosts(errors: list[Exception], failures: list[str]) -> Exception:
+    """Return the error for a URL whose hosts have all failed. It lists these failures.
+
+    Its class, and whether it is retried, come from the error that says most.
+    """
 
     def rank(error: Exception) -> tuple[bool, bool, bool]:
         may_pass = any(sign in str(error) for sign in (*_NOT_NOW, *_READ_ONLY))
         return may_pass, isinstance(error, BackendMisconfiguredError), not is_final(error)
 
-    return max(errors, key=rank)
+    error = max(errors, key=rank)
+    if isinstance(error, BackendError):
+        error.args = (_no_primary(failures),)
+    return error
+
+
+def no_primary_yet(failures: list[str]) -> BackendUnavailableError:
+    """Return the error for a caller that can't wait any longer for the silent hosts of a URL."""
+    error = BackendUnavailableError(_no_primary(failures))
+    record_attempt(error, sent=False)
+    return error
+
+
+def _no_primary(failures: list[str]) -> str:
+    texts = [failure.replace(_CHECK_ADDRESS, "") for failure in failures]
+    # If PostgreSQL has responded on any host, the URL is not in doubt.
+    was_reached = [failure for failure in failures if _CHECK_ADDRESS not in failure]
+    advice = "" if was_reached else _CHECK_ADDRESS
+    return f"no host is a primary that accepts the connection: {numbered(texts)}{advice}"
 
 
 def of_termination(reply: str, name: str) -> BackendError:

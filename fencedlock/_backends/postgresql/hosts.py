@@ -46,7 +46,7 @@ class Hosts:
     """Opens connections, and remembers which host to try first.
 
     Any thread may call the methods. There is no mutex, because the fields are hints that are
-    replaced in one assignment.
+    changed in one assignment.
 
     Args:
         target: The database, with one or more hosts.
@@ -58,10 +58,13 @@ class Hosts:
     def __init__(
         self, target: Target, timeout_seconds: float, on_switch: Callable[[Target], object]
     ) -> None:
+        self._target = target
         self._resolve = target.resolve
         self._order = [] if target.resolve else _split(target)
         self._current: Target | None = None
         self._demoted: Target | None = None
+        self._failures: dict[str, str] = {}
+        """Why each host has failed, by its address, since a connection was last opened."""
         self._timeout_seconds = timeout_seconds
         self._on_switch = on_switch
         self.progress: Progress = Progress()
@@ -95,6 +98,7 @@ class Hosts:
                 self._order[0], self._timeout_seconds, self.progress, was_reached=was_reached
             )
         connection = self._race(was_reached=was_reached)
+        self._failures = {}
         host = connection.target
         previous = self._current
         self._current = host
@@ -104,6 +108,19 @@ class Hosts:
         if previous is not None and previous is not host:
             self._on_switch(host)
         return connection
+
+    def timeout_error(self, was_reached: bool) -> BackendUnavailableError:
+        """Return the error for a caller that can't wait any longer for :meth:`connect`."""
+        if not self._failures:
+            return errors.no_connection(self._target, was_reached=was_reached)
+        return errors.no_primary_yet(self._describe(self._failures, was_reached=was_reached))
+
+    def _describe(self, failures: dict[str, str], *, was_reached: bool) -> list[str]:
+        """Return the failure of each host. A host that has none is still silent."""
+        return [
+            failures.get(host.where) or str(errors.no_connection(host, was_reached=was_reached))
+            for host in self._order
+        ]
 
     def demote(self, host: Target) -> None:
         """Try the other hosts first from now on, because a request to this host has failed."""
@@ -115,14 +132,18 @@ class Hosts:
 
     def _race(self, *, was_reached: bool) -> Connection:
         attempts: list[Future[_Outcome]] = []
+        failures = self._failures  # An attempt that fails after the race must not be remembered.
+
+        def run(host: Target, future: Future[_Outcome]) -> None:
+            outcome = self._try(host, was_reached=was_reached)
+            if outcome.error is not None:
+                failures[host.where] = str(outcome.error)
+            future.set_result(outcome)
 
         def attempt(host: Target) -> Future[_Outcome]:
             future: Future[_Outcome] = Future()
             attempts.append(future)
-            run_in_background(
-                lambda: future.set_result(self._try(host, was_reached=was_reached)),
-                "fencedlock-connect",
-            )
+            run_in_background(lambda: run(host, future), "fencedlock-connect")
             return future
 
         winner = _run_attempts(self._order, attempt)
@@ -135,7 +156,10 @@ class Hosts:
         for future in attempts:
             future.add_done_callback(close_unless_winner)
         if winner is None:
-            raise errors.of_hosts([each.error for each in _ended(attempts) if each.error])
+            raise errors.of_hosts(
+                [each.error for each in _ended(attempts) if each.error],
+                self._describe(failures, was_reached=was_reached),
+            )
         return winner
 
     def _try(self, host: Target, *, was_reached: bool) -> _Outcome:
@@ -202,4 +226,13 @@ def _split(target: Target) -> list[Target]:
     if count == 1 or lists.keys() == {"port"} or {*map(len, lists.values())} != {count}:
         return [target]
     hosts = [dict(zip(lists, values, strict=True)) for values in zip(*lists.values(), strict=True)]
-    return [replace(target, parameters={**target.parameters, **host}) for host in hosts]
+    return [
+        replace(target, where=_address(host), parameters={**target.parameters, **host})
+        for host in hosts
+    ]
+
+
+def _address(host: dict[str, str]) -> str:
+    name = host.get("host") or host.get("hostaddr", "")
+    shown = f"[{name}]" if ":" in name else name
+    return f"{shown}:{host['port']}" if host.get("port") else shown

@@ -148,13 +148,19 @@ class Pool:
         target: The database, for messages.
         size: The most connections. One of them is always left for renewals and keepalives.
         open_connection: Opens a connection, or raises BackendError.
+        timeout_error: Explains why that takes too long, given whether the server was ever reached.
     """
 
     def __init__(
-        self, target: Target, size: int, open_connection: Callable[[], Connection]
+        self,
+        target: Target,
+        size: int,
+        open_connection: Callable[[], Connection],
+        timeout_error: Callable[[bool], BackendError],
     ) -> None:
         self._target = target
         self._open_connection = open_connection
+        self._timeout_error = timeout_error
         self._mutex = make_mutex()
         self._size = size
         self._slots = [Slot() for _ in range(size)]
@@ -349,6 +355,8 @@ class Pool:
                 wait_without_mutexes(partial(loan.wakeup.wait, seconds))
             loan.until = self.deadline_in_queue(loan)
             if now_seconds() >= loan.until and loan.reply is None:
+                if not (loan.carriers or self._is_connected()):
+                    raise self._timeout_error(self.responded_at > 0)
                 if loan.carriers:
                     raise errors.no_response(self._target)
                 why = "it has not responded to earlier requests"
@@ -386,7 +394,7 @@ class Pool:
         # The heartbeat, which trims the pool, has not started if no lock was ever held.
         connection = slot.connect(self._open_connection, partial(self._trim_by, 0.0), loan.until)
         if connection is None:
-            raise errors.no_connection(self._target, was_reached=self.responded_at > 0)
+            raise self._timeout_error(self.responded_at > 0)
         loan.is_new = True
         return connection
 

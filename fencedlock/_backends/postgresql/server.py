@@ -71,9 +71,9 @@ class Server:
         self.lock_delay_seconds: float = settings.lock_delay_seconds
         self.time: ServerTime = ServerTime()
         self.floors: Floors = Floors()
-        self.pool: Pool = Pool(own.target, own.pool_size, self._open)
         self._timeout_seconds = settings.socket_timeout_seconds
         self._hosts = Hosts(own.target, self._timeout_seconds, self._switch_to)
+        self.pool: Pool = Pool(own.target, own.pool_size, self._open, self._hosts.timeout_error)
         self.listening: Listening = Listening(own, self._hosts, self._timeout_seconds, self.value)
         self.is_behind_proxy: bool = False
         """True if a pooler or a proxy has answered the latest new connection."""

@@ -344,7 +344,7 @@ class Connector:
         if self.is_timeout(error) or isinstance(error, (self.exceptions.ConnectionError, OSError)):
             return BackendUnavailableError(f"{where} did not respond: {words}")
         if isinstance(error, self.exceptions.ResponseError):
-            return BackendError(f"{where} returned an error: {words}")
+            return BackendError(f"{where} returned an error: {said}")
         return BackendError(
             f"{where} sent an invalid response, so it may not be a Redis server: {words}"
         )

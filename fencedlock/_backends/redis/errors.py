@@ -69,10 +69,16 @@ _BY_CODE: dict[str, Explanation] = {
     "LOADING": _transient("it is loading its data"),
     "BUSY": _transient("it is busy running a script"),
     "MASTERDOWN": _transient("it is a replica that has lost the connection to its master"),
-    "CLUSTERDOWN": _transient("its cluster is down"),
+    "CLUSTERDOWN": _transient(
+        "its cluster is down, because a slot has no working master or this node can't reach a "
+        "majority of the masters: run redis-cli --cluster check"
+    ),
     "TRYAGAIN": _transient("its cluster is migrating the keys"),
     "NOREPLICAS": _transient("it has fewer replicas than min-replicas-to-write requires"),
     "MISCONF": _transient("it can't write to its disk: check its log and its free space"),
+    "OOM": Explanation(
+        Meaning.REFUSED, "its memory is full: raise maxmemory, or delete other data"
+    ),
     "READONLY": Explanation(
         Meaning.MOVED_AWAY,
         "it is a replica: check that the address points to the current master",
@@ -116,6 +122,7 @@ _BY_CLASS: dict[str, str] = {
 
 _BY_WORDS: dict[str, str] = {
     "running in protected mode": "DENIED",  # which also says "no password is set"
+    "used memory > 'maxmemory'": "OOM",
     "unauthenticated": "NOAUTH",
     "Authentication required": "NOAUTH",
     "ACL failure in script": "NOPERM",  # Redis 8, Valkey 9

@@ -19,7 +19,7 @@ from fencedlock.errors import BackendMisconfiguredError
 PROBE_SECONDS = 0.25
 """The timeout of each step of :func:`replies_without_tls`."""
 
-NO_REPLY = "timed out; check the address, and that no firewall blocks it"
+NO_REPLY = "timed out; the server may be frozen or unreachable, or the address may be wrong"
 
 UNFINISHED = "timed out; the server may be unreachable, or this process may be overloaded"
 """The reason if a caller runs out of time during a handshake that has not failed itself."""
@@ -28,6 +28,9 @@ NO_HANDSHAKE = (
     "the TLS handshake timed out. If this port does not use TLS, use redis://; run "
     "'fencedlock doctor' to find out"
 )
+
+CHECK_ADDRESS = "; check the address, and that the server is running"
+"""An error about several servers leaves this out, unless it blames the URL as a whole."""
 
 _OTHER_SERVER = "otherwise check that Redis or Valkey listens on this port"
 
@@ -49,7 +52,7 @@ def explain_failure(error: Exception, *, uses_tls: bool) -> str:
     words = words_of(error).rstrip(".")
     if [cause for cause in causes_of(error) if isinstance(cause, socket.gaierror)]:
         return f"{words}; check the host name"
-    return f"{words}; check the address, and that the server is running"
+    return words + CHECK_ADDRESS
 
 
 def is_silent_handshake(error: BaseException) -> bool:

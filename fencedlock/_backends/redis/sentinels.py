@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from importlib import import_module
 from queue import SimpleQueue
@@ -12,10 +12,12 @@ from typing import NamedTuple
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.first_connection import UNFINISHED
+from fencedlock._backends.redis.errors import words_of
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
 from fencedlock._core.failures import as_final, is_final
+from fencedlock._core.messages import numbered
 from fencedlock._core.passwords import Password
+from fencedlock._core.retries import SHORT_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.log import logger
@@ -23,7 +25,12 @@ from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
-from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
+from fencedlock.errors import (
+    BackendMisconfiguredError,
+    BackendUnavailableError,
+    ConfigurationError,
+    FencedLockError,
+)
 
 REQUEST_SECONDS = 1.0
 """The longest time to wait for the sentinels to respond."""
@@ -51,6 +58,17 @@ class _Master(NamedTuple):
     address: Endpoint
 
 
+class _Report(NamedTuple):
+    """What the latest query of one sentinel has shown, for error messages."""
+
+    text: str
+    has_failed: bool = False
+    is_master_down: bool = False
+
+
+_SILENT = _Report("has not responded in time", has_failed=True)
+
+
 class Sentinels:
     """The sentinels of one service.
 
@@ -62,6 +80,7 @@ class Sentinels:
 
     - ``_master``: a querying thread, under ``_mutex``.
     - ``_lower_epoch_since``: the same, but it is cleared without the mutex if no sentinel responds.
+    - ``_reports``, ``_pending``: any thread, in single operations. They only affect messages.
     - ``_on_switch``: :meth:`report_switches_to`, while the backend is created.
     - ``_closed``: :meth:`close`, in any thread, without the mutex. It is never cleared.
     """
@@ -85,6 +104,10 @@ class Sentinels:
         self._master: _Master | None = None
         self._lower_epoch_since: float | None = None
         """The local time since which most sentinels have agreed on a lower epoch than ours."""
+        self._reports: dict[str, _Report] = {}
+        """The result of each sentinel's latest query, by its address."""
+        self._pending: dict[str, float] = {}
+        """The local time since which each sentinel has owed a response."""
         self._mutex = make_mutex()
         self._monitor = Worker(self._watch, "fencedlock-sentinels")
         self._closed = False
@@ -97,8 +120,7 @@ class Sentinels:
     @property
     def where(self) -> str:
         """The service and its sentinels, without credentials, for use in messages."""
-        hosts = (each.connection_pool.connection_kwargs for each in self._clients)
-        named = ", ".join(f"{host.get('host')}:{host.get('port')}" for host in hosts)
+        named = ", ".join(map(address_of, self._clients))
         return f"{self.service_name} (via the sentinels {named})"
 
     def get_master_address(self, timeout_seconds: float = REQUEST_SECONDS) -> Endpoint:
@@ -115,6 +137,28 @@ class Sentinels:
         finally:
             self._monitor.start()  # Last, so that it reuses the connections to the sentinels.
         return self._forced_host or host, port
+
+    def explain_outage(self) -> str:
+        """Say why no master can be reached, if the sentinels show that. Otherwise return ""."""
+        reports = [self._report_of(client) for client in self._clients]
+        if [each for each in reports if each.is_master_down]:
+            return f"The master is down, and no replica has been promoted: {self._describe_all()}"
+        if self._reports and not [each for each in reports if not each.has_failed]:
+            return f"No sentinel has named a master: {self._describe_all()}"
+        return ""
+
+    def _report_of(self, client: RedisClient) -> _Report:
+        address = address_of(client)
+        report = self._reports.get(address, _SILENT)
+        now = now_seconds()
+        is_overdue = now > self._pending.get(address, now) + SHORT_SECONDS
+        return _SILENT if is_overdue and not report.has_failed else report
+
+    def _describe(self, client: RedisClient) -> str:
+        return f"the sentinel {address_of(client)} {self._report_of(client).text}"
+
+    def _describe_all(self) -> str:
+        return numbered(map(self._describe, self._clients))
 
     def report_switches_to(self, on_switch: Callable[[], object]) -> None:
         """Set the function to call, in any thread, when another server has become the master."""
@@ -162,17 +206,22 @@ class Sentinels:
         return self._newest(max(found), agreed=agreed)
 
     def _ask(self, client: RedisClient) -> _Master | Exception:
+        address = address_of(client)
+        self._pending.setdefault(address, now_seconds())
         try:
             # During a failover, the leading sentinel reports the new epoch together with the old
             # address. The second command returns the new address.
-            epoch = int(client.sentinel_master(self.service_name)["config-epoch"])
+            state = client.sentinel_master(self.service_name)
             host, port = client.sentinel_get_master_addr_by_name(self.service_name)
-            return _Master(epoch, (_text(host), int(port)))
+            self._reports[address] = _read_report(state, (_text(host), int(port)))
+            return _Master(int(state["config-epoch"]), (_text(host), int(port)))
         except Exception as error:
+            self._reports[address] = _Report(f"failed: {words_of(error)}", has_failed=True)
             if self._contact.is_made:
                 return error
             return Connector(client, self._contact).connecting_error(error)
         finally:
+            self._pending.pop(address, None)
             self._disconnect_if_closed(client)
 
     def _newest(self, reported: _Master, *, agreed: bool) -> _Master:
@@ -201,26 +250,23 @@ class Sentinels:
         return reported
 
     def _no_master_error(self, errors: list[Exception]) -> Exception:
-        reported = next((str(each) for each in errors if "No such master" in str(each)), None)
-        if reported is not None:
-            return BackendMisconfiguredError(
+        unaware = [error for error in errors if "No such master" in str(error)]
+        if unaware:
+            text = (
                 f"the sentinels know no master called {self.service_name!r}: use the service name "
                 "from the 'sentinel monitor' line of their configuration"
             )
-        if not self._contact.is_made:
-            return self._first_connection_error(errors)
-        detail = f": {errors[0]}" if errors else " in time"
-        return BackendUnavailableError(f"no sentinel of {self.where} responded{detail}")
-
-    def _first_connection_error(self, errors: list[Exception]) -> Exception:
-        """Return the error for a client to which no sentinel has ever named a master."""
-        failure = f"no sentinel of {self.where} can be used"
+            if len(unaware) < len(self._clients):
+                text += f". However, not all of them have said so: {self._describe_all()}"
+            return BackendMisconfiguredError(text)
+        failure = f"no sentinel of {self.service_name} can be used"
         lasting = [error for error in errors if is_final(error)]
-        if not lasting or len(lasting) < len(self._clients):  # A silent one may only be slow.
-            return BackendUnavailableError(f"{failure}: {errors[0] if errors else UNFINISHED}")
-        if isinstance(lasting[0], BackendUnavailableError):
-            return as_final(BackendUnavailableError(f"{failure}: {lasting[0]}"))
-        return as_final(BackendMisconfiguredError(f"{failure}: {lasting[0]}"))
+        if len(lasting) < len(self._clients):  # A silent one may only be slow.
+            return BackendUnavailableError(f"{failure}: {self._describe_all()}")
+        # No sentinel has ever named a master, and these errors say what to check in the URL.
+        if [error for error in lasting if not isinstance(error, BackendUnavailableError)]:
+            return as_final(BackendMisconfiguredError(f"{failure}: {numbered(lasting)}"))
+        return as_final(BackendUnavailableError(f"{failure}: {numbered(lasting)}"))
 
     # --- the monitor thread
 
@@ -268,6 +314,17 @@ class SentinelConnector(Connector):
         bounded = super()._class_of(connection_class)
         return _master_only(bounded, self.sentinels, self.exceptions.ConnectionError)
 
+    def error_for(self, error: Exception) -> FencedLockError:
+        ours = super().error_for(error)
+        if ours is error or not isinstance(ours, BackendUnavailableError):
+            return ours
+        cause = self.sentinels.explain_outage()
+        return BackendUnavailableError(f"{str(ours).rstrip('.')}. {cause}") if cause else ours
+
+    def unfinished_error(self) -> BackendUnavailableError:
+        cause = self.sentinels.explain_outage()
+        return self._cannot_connect(f"timed out. {cause}") if cause else super().unfinished_error()
+
     def probe_address(self) -> None:
         for client in self.sentinels.clients():
             Connector(client).probe_address()
@@ -281,6 +338,20 @@ class SentinelConnector(Connector):
     @property
     def where(self) -> str:
         return self.sentinels.where
+
+
+def address_of(sentinel: RedisClient) -> str:
+    """Return the host and the port of a sentinel, for messages."""
+    settings = sentinel.connection_pool.connection_kwargs
+    return f"{settings.get('host')}:{settings.get('port')}"
+
+
+def _read_report(state: Mapping[str, object], master: Endpoint) -> _Report:
+    """Summarize a reply to ``SENTINEL MASTER``. During a failover, it describes the old master."""
+    host, port = master
+    if state.get("is_sdown") and (state.get("ip"), state.get("port")) == master:
+        return _Report(f"can't reach the master {host}:{port}", is_master_down=True)
+    return _Report(f"names the master {host}:{port}")
 
 
 def _master_only(

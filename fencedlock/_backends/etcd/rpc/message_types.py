@@ -86,6 +86,15 @@ class LeaseGrantResponse(Protocol):
     TTL: int
 
 
+class StatusResponse(Protocol):
+    """The state of one member."""
+
+    version: str
+    dbSize: int  # noqa: N815 - etcd's name
+    errors: list[str]
+    """The alarms of the cluster."""
+
+
 class WatchEvent(Protocol):
     """A key was written or deleted."""
 

@@ -50,11 +50,13 @@ class SingleFlight:
     Args:
         mutex: Is held during the request.
         purpose: Describes the request in the error of a thread that has waited for it in vain.
+        explain: Returns what is known about the cause for that error, if anything.
     """
 
-    def __init__(self, mutex: Mutex, purpose: str) -> None:
+    def __init__(self, mutex: Mutex, purpose: str, explain: Callable[[], str] = str) -> None:
         self._mutex = mutex
         self._purpose = purpose
+        self._explain = explain
         self._waiters: list[_Waiter] = []
         """Any thread changes this list, in single operations and without the mutex."""
 
@@ -79,9 +81,8 @@ class SingleFlight:
                 break
             seconds_left = give_up_at - now_seconds()
             if seconds_left <= 0:
-                raise BackendUnavailableError(
-                    f"timed out waiting for {self._purpose}: etcd did not respond"
-                )
+                cause = self._explain() or "etcd did not respond"
+                raise BackendUnavailableError(f"timed out waiting for {self._purpose}: {cause}")
             waiter.ended.wait(min(seconds_left, SLICE_SECONDS))  # An interrupt may skip set().
             if waiter.failure is not None:
                 raise copy.copy(waiter.failure)

@@ -51,6 +51,11 @@ class RoundTrips:
         self._is_responding = False
 
     @property
+    def succeeded_at(self) -> float:
+        """When a call last received its response, or 0. A handshake does not count."""
+        return self.responded_at if self._latest else 0.0
+
+    @property
     def call_seconds(self) -> float:
         """A timeout that is long enough for one call on an open connection."""
         round_trip = min(self._latest, default=ASSUMED_SECONDS)  # ignores a single slow call

@@ -20,12 +20,13 @@ from fencedlock._backends.redis.scripts import scripts_of
 from fencedlock._core.backend import Backend, BackendSettings, Listener
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold
+from fencedlock._core.messages import numbered
 from fencedlock._core.responses import (
     ClaimResponse,
     ReleaseResponse,
     RenewResponse,
 )
-from fencedlock._core.retries import MIN_REQUEST_SECONDS
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, SHORT_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.thread_pool import ThreadPool
@@ -206,8 +207,25 @@ class ClusterBackend(Backend):
         return min((at for at in due if at is not None), default=None)
 
     def ping(self, timeout_seconds: float) -> None:
-        for node in self._topology.masters():
-            node.ping(timeout_seconds)
+        masters = self._topology.masters()
+        failures: list[str] = []
+        deadline = Deadline(timeout_seconds)
+        for node in masters:
+            # After a failure, the remaining masters are asked only to complete the message.
+            seconds = deadline.left() if failures else timeout_seconds
+            if failures and seconds < SHORT_SECONDS:
+                failures.append(f"{node.connector.where} has not been tried yet")
+                continue
+            try:
+                node.ping(seconds)
+            except BackendUnavailableError as error:
+                failures.append(str(error))
+        if failures:
+            raise BackendUnavailableError(
+                f"not all {len(masters)} masters of the cluster are available: "
+                f"{numbered(failures)}. By default, the whole cluster is down while a failed "
+                "master has not been replaced"
+            )
 
     def diagnose(self, timeout_seconds: float) -> ClusterDiagnosis:
         return ClusterDiagnosis(self._topology.masters, timeout_seconds)

@@ -19,9 +19,11 @@ from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.cluster.redirects import NodeConnector, named_endpoint, redirect_of
 from fencedlock._backends.redis.cluster.subscribers import Subscribers
 from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.first_connection import CHECK_ADDRESS
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._core.backend import BackendSettings
 from fencedlock._core.failures import is_final, record_attempt
+from fencedlock._core.messages import numbered
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event, make_mutex, wait_without_mutexes
@@ -87,8 +89,8 @@ class Topology:
     - ``_refresh_from``: :meth:`refresh`, under the mutex when it begins and without it when it
       ends.
     - ``_first_request``: any thread, under ``_mutex``.
-    - ``_half_moved``, ``_doubted``, ``_first_map_seconds``: any thread, without the mutex. They are
-      only hints.
+    - ``_half_moved``, ``_doubted``, ``_failures``, ``_first_map_seconds``: any thread, without the
+      mutex. They are only hints.
     - ``floors`` and the two callbacks: replaced only before the first request.
     """
 
@@ -115,6 +117,8 @@ class Topology:
         """How long it took to connect to a node and to get the first slot map."""
         self._doubted: dict[Endpoint, float] = {}
         """When each node last failed to return a complete map. The most recent is asked last."""
+        self._failures: dict[Endpoint, str] = {}
+        """Why each node has failed to return a map, since any node last returned one."""
         self._mutex = make_mutex()
         self._verify_holds: Callable[[], object] = lambda: None
         self._maintain_by: Callable[[float], object] = lambda _at: None
@@ -198,7 +202,10 @@ class Topology:
     def learn(
         self, error: BackendUnavailableError, slot: int, deadline: Deadline | None = None
     ) -> bool:
-        """Update the map after a failed request. Return True if the slot has a new master."""
+        """Update the map after a failed request. Return True if the slot has a new master.
+
+        If no other node returns a map either, their failures are added to the error.
+        """
         redirect = redirect_of(error)
         if redirect is None:
             before = self.endpoint_of(slot)
@@ -206,6 +213,7 @@ class Topology:
                 # A master that is cut off from the others keeps reporting its old slots.
                 self._doubted[before] = now_seconds()
             self.refresh()
+            self._add_other_failures(error, before)
             return self.endpoint_of(slot) != before
         if not redirect.is_permanent:
             return False  # The slot is being migrated, so the lock's keys may be on both nodes.
@@ -214,6 +222,12 @@ class Topology:
             self._node(redirect.endpoint).suspect_failover()
         self.refresh(deadline)
         return True
+
+    def _add_other_failures(self, error: BackendError, master: Endpoint | None) -> None:
+        others = [text for node, text in self._failures.copy().items() if node != master]
+        heading = "Other nodes of the cluster have failed too"
+        if others and heading not in str(error):  # The locks of a batch share one error.
+            error.args = (f"{str(error).rstrip('.')}. {heading}: {numbered(others)}",)
 
     def refresh(self, deadline: Deadline | None = None) -> None:
         """Request the slot map, unless that was done a moment ago.
@@ -269,6 +283,8 @@ class Topology:
             if error is not None and deadline.left():  # The cluster may just be slow.
                 error = self._ask_for_slots(endpoints, deadline.left(), deadline)
             if error is not None:
+                text = numbered(self._failures.copy().values()) or str(error)
+                error.args = (text if is_final(error) else text.replace(CHECK_ADDRESS, ""),)
                 record_attempt(error, sent=False)  # Without a map, no request for a lock was sent.
                 raise error
         finally:
@@ -294,6 +310,7 @@ class Topology:
             except BackendError as error:
                 if last_error is None or not is_final(error):
                     last_error = error
+                self._failures[endpoint] = str(error)
                 self._doubted[endpoint] = now_seconds()
                 if not deadline.left():
                     break
@@ -302,15 +319,17 @@ class Topology:
                 self._doubted[endpoint] = 0.0 if is_whole else now_seconds()
                 if not self._map:
                     self._first_map_seconds = now_seconds() - asked_at
+                self._failures = {}
                 self._use(found)
                 return None
         return last_error
 
     def _ask_slots(self, endpoint: Endpoint, seconds: float) -> list[_SlotRange]:
         """Request the slot map from one node. Raise BackendError if that fails."""
-        connections = self.node_at(endpoint).connections
+        node = self.node_at(endpoint)
+        where = node.connector.where
         # After a failover, renewals depend on the new map.
-        reply = connections.ask(pack("CLUSTER", "SLOTS"), seconds, urgent=bool(self._map))
+        reply = node.connections.ask(pack("CLUSTER", "SLOTS"), seconds, urgent=bool(self._map))
         found = []
         try:
             for first, last, (host, port, *_), *_ in reply:
@@ -318,13 +337,13 @@ class Topology:
                 found.append(_SlotRange(int(first), int(last), self._nodes.reached_at(known)))
         except (AttributeError, LookupError, TypeError, ValueError):
             raise BackendUnavailableError(
-                "can't find out which node stores the lock: a cluster node sent an invalid "
+                f"can't find out which node stores the lock: {where} sent an invalid "
                 "response to CLUSTER SLOTS. Check that the URL points to a Redis Cluster"
             ) from None
         if not found:
             raise BackendUnavailableError(
-                "the cluster can't store locks, because no cluster slots are assigned to any node. "
-                "Set it up with redis-cli --cluster create"
+                "the cluster can't store locks, because no cluster slots are assigned to any node "
+                f"that {where} knows. Set it up with redis-cli --cluster create"
             )
         return found
 

@@ -6,11 +6,13 @@ sending a request. Anything that may block on one server continues in the thread
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 from fencedlock._backends.redis.connections import remaining_timeout, reply_seconds
+from fencedlock._backends.redis.first_connection import CHECK_ADDRESS
 from fencedlock._backends.redis.quorum.nodes import Node, Steps
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.failures import (
@@ -20,6 +22,7 @@ from fencedlock._core.failures import (
     was_sent,
     with_reason,
 )
+from fencedlock._core.messages import numbered
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.sockets import make_poll, poll_within
@@ -258,7 +261,8 @@ def raise_if_no_majority(nodes: Sequence[Node], results: Sequence[object]) -> No
 def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Exception | None:
     """Return an error unless a majority of the servers have responded.
 
-    If a majority has failed for a reason that a retry will not fix, return the first such error.
+    If a majority has failed for a reason that a retry will not fix, the error has the class of the
+    first such failure.
     """
     errors = [result for result in results if isinstance(result, Exception)]
     undecided = sum(result is UNDECIDED for result in results)
@@ -268,16 +272,31 @@ def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Excep
     unsent = [each for each in errors if isinstance(each, BackendError) and not was_sent(each)]
     refusals = [error for error in errors if not isinstance(error, BackendUnavailableError)]
     if len(refusals) > len(nodes) // 2:
-        if isinstance(refusals[0], BackendError):
-            record_attempt(refusals[0], sent=len(unsent) < len(nodes))
-        return refusals[0]
-    reasons = "; ".join(dict.fromkeys(map(str, errors))) or "the others did not respond"
+        if not isinstance(refusals[0], BackendError):
+            return refusals[0]
+        refusal = copy.copy(refusals[0])
+        refusal.args = (describe_failures(nodes, results),)
+        record_attempt(refusal, sent=len(unsent) < len(nodes))
+        return refusal
     error = BackendUnavailableError(
         f"only {responded} of the {len(nodes)} lock servers can be used, but {len(nodes) // 2 + 1} "
-        f"are needed: {reasons}"
+        f"are needed: {describe_failures(nodes, results)}"
     )
     # Only servers that have never responded count, so a majority that once worked is waited for.
     if len(nodes) - sum(map(is_final, errors)) <= len(nodes) // 2:
         error = as_final(error)
     record_attempt(error, sent=len(unsent) < len(nodes))
     return error
+
+
+def describe_failures(nodes: Sequence[Node], results: Sequence[object]) -> str:
+    """Name each server that has failed or is silent, with the reason. Empty if there is none."""
+    texts = []
+    for node, result in zip(nodes, results, strict=True):
+        where = node.connector.where
+        if result is UNDECIDED:
+            texts.append(f"the lock server at {where} did not respond in time")
+        elif isinstance(result, Exception):
+            texts.append(str(result) if where in str(result) else f"{where}: {result}")
+    text = numbered(texts)
+    return text if all(map(is_final, results)) else text.replace(CHECK_ADDRESS, "")
