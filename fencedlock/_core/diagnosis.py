@@ -3,6 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from fencedlock.errors import BackendError, BackendUnavailableError
+
+NEARLY_FULL = 0.8
+"""The doctor warns if more than this fraction of a server's space is in use."""
 
 
 class Diagnosis(ABC):
@@ -10,7 +17,26 @@ class Diagnosis(ABC):
 
     The methods may send requests, and raise BackendUnavailableError if the server is unreachable.
     They return sentences for an operator. A sentence about a problem also says how to fix it.
+    A check that the server refuses must not end the others: see :meth:`checking`.
     """
+
+    def __init__(self) -> None:
+        self.skipped: list[str] = []
+        """A sentence for each check that the methods could not run."""
+
+    def skip(self, subject: str, reason: object) -> None:
+        """Record that a check could not run. ``subject`` follows the words "could not check"."""
+        self.skipped.append(f"could not check {subject}: {reason}")
+
+    @contextmanager
+    def checking(self, subject: str) -> Iterator[None]:
+        """Skip the rest of the block if the server refuses a request."""
+        try:
+            yield
+        except BackendUnavailableError:
+            raise
+        except BackendError as error:
+            self.skip(subject, error)
 
     @abstractmethod
     def describe(self) -> list[str]:

@@ -21,7 +21,7 @@ from tests.support.waiting import eventually, reaches
 
 def lines(output: str) -> dict[str, list[str]]:
     """Return the findings by their severity."""
-    found: dict[str, list[str]] = {"ok": [], "warning": [], "error": []}
+    found: dict[str, list[str]] = {"ok": [], "skipped": [], "warning": [], "error": []}
     for line in output.splitlines()[1:]:
         severity, _, text = line.partition(" ")
         found[severity].append(text.strip())

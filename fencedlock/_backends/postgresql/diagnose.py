@@ -6,6 +6,8 @@ from fencedlock._backends.postgresql.server import Server
 from fencedlock._core.diagnosis import Diagnosis
 from fencedlock.errors import BackendError, BackendUnavailableError
 
+_HAS_STANDBYS = "SELECT count(*) > 0 FROM pg_stat_replication"
+
 _SHARES_ROLE = (
     "SELECT count(*) > 0 FROM pg_stat_activity AS own JOIN pg_stat_activity AS other "
     "USING (datid, usesysid, backend_type) WHERE own.pid = pg_backend_pid() "
@@ -19,6 +21,7 @@ class PostgreSQLDiagnosis(Diagnosis):
     """Checks what a crash or a failover would lose, and whether notifications arrive."""
 
     def __init__(self, server: Server, timeout_seconds: float) -> None:
+        super().__init__()
         self._server = server
         self._timeout_seconds = timeout_seconds
 
@@ -43,24 +46,25 @@ class PostgreSQLDiagnosis(Diagnosis):
                 "autovacuum is off, so the tables of the locks grow with every hand-off: set "
                 "autovacuum = on"
             )
-        has_standbys = self._value("SELECT count(*) > 0 FROM pg_stat_replication") == "t"
         is_synchronous = bool(self._setting("synchronous_standby_names"))
         if is_synchronous and self._setting("synchronous_commit") == "local":
             risks.append(
                 "synchronous_commit is local, so a failover can lose grants: set it to on for the "
                 "role that uses the locks"
             )
-        if self._server.is_behind_proxy and self._value(_SHARES_ROLE) == "t":
-            risks.append(
-                "another program uses the same role through the pooler: give the locks a role of "
-                "their own, so that the pooler keeps a separate pool for them. Otherwise long "
-                "transactions can occupy all sessions, and leases expire"
-            )
-        if has_standbys and not is_synchronous:
-            risks.append(
-                "replication is asynchronous, so a failover can lose grants: set "
-                "synchronous_standby_names, or check tokens in the transactions that write"
-            )
+        with self.checking("whether another program uses the same role through the pooler"):
+            if self._server.is_behind_proxy and self._value(_SHARES_ROLE) == "t":
+                risks.append(
+                    "another program uses the same role through the pooler: give the locks a role "
+                    "of their own, so that the pooler keeps a separate pool for them. Otherwise "
+                    "long transactions can occupy all sessions, and leases expire"
+                )
+        with self.checking("whether a failover to an asynchronous standby can lose grants"):
+            if not is_synchronous and self._value(_HAS_STANDBYS) == "t":
+                risks.append(
+                    "replication is asynchronous, so a failover can lose grants: set "
+                    "synchronous_standby_names, or check tokens in the transactions that write"
+                )
         return risks + self._pgpool_risks()
 
     def _pgpool_risks(self) -> list[str]:

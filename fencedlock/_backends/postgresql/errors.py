@@ -240,8 +240,10 @@ def of_statement(error: StatementError, target: Target, role: str) -> BackendErr
         found = re.search(r"format (\d+)", str(error))
         return newer_format(target.where, found[1] if found else "?")
     if error.sqlstate == _NO_PRIVILEGE:
-        grants = _grants(role)
-        return misconfigured(target, f"{error}. Let the owner of the schema run: {grants}")
+        advice = f"Let the owner of the schema run: {_grants(role)}"
+        if re.search(r"\bpg_\w+", str(error)):  # The grants do not cover PostgreSQL's own objects.
+            advice = "Let a superuser grant this role access to it"
+        return misconfigured(target, f"{error}. {advice}")
     if error.sqlstate == LOCK_NOT_AVAILABLE:
         return blocked(target)
     if error.sqlstate.startswith(_TEMPORARY):

@@ -7,11 +7,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
+from fencedlock._backends.redis.clients import RedisClient
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.polling import Polling
 from fencedlock._backends.redis.scripts import pack
-from fencedlock._backends.redis.sentinels import SentinelConnector, Sentinels
+from fencedlock._backends.redis.sentinels import SentinelConnector, Sentinels, address_of
 from fencedlock._backends.redis.settings import ServerSettings
 from fencedlock._core.diagnosis import Diagnosis
 from fencedlock._core.failures import was_sent
@@ -19,6 +20,8 @@ from fencedlock.errors import BackendError, BackendUnavailableError
 
 PROBE_FRACTION = 1 / 4
 """The fraction of the timeout for a request to a server that may well be down."""
+
+_FAILOVER = "whether leases outlast a failover"
 
 _MIGRATING_SLOT = re.compile(rb"\[(\d+)-[<>]-")
 """Matches a slot that is being exported or imported, in the reply to ``CLUSTER NODES``."""
@@ -55,20 +58,21 @@ class ServerDiagnosis(Diagnosis):
     """Checks one server, and its sentinels if it has any."""
 
     def __init__(self, server: Server, timeout_seconds: float) -> None:
+        super().__init__()
         self._server = server
         self._timeout_seconds = timeout_seconds
         connector = server.connector
         self._sentinels = connector.sentinels if isinstance(connector, SentinelConnector) else None
 
     def describe(self) -> list[str]:
-        return _describe(self._server, self._timeout_seconds)
+        return _describe(self, self._server, self._timeout_seconds)
 
     def errors(self) -> list[str]:
         return _script_errors([self._server], self._timeout_seconds)
 
     def risks(self) -> list[str]:
-        risks = _server_risks(self._server, self._timeout_seconds)
-        return risks if self._sentinels is None else risks + _sentinel_risks(self._sentinels)
+        risks = _server_risks(self, self._server, self._timeout_seconds)
+        return risks if self._sentinels is None else risks + _sentinel_risks(self, self._sentinels)
 
     def failover_seconds(self) -> float | None:
         if self._sentinels is None:
@@ -77,6 +81,7 @@ class ServerDiagnosis(Diagnosis):
             with suppress(Exception):  # risks() reports a sentinel that is down.
                 master = client.sentinel_master(self._sentinels.service_name)
                 return int(master["down-after-milliseconds"]) / 1000
+        self.skip(_FAILOVER, "no sentinel has reported down-after-milliseconds")
         return None
 
 
@@ -84,6 +89,7 @@ class ClusterDiagnosis(Diagnosis):
     """Checks the masters of a cluster. ``masters`` returns the current ones, and may do I/O."""
 
     def __init__(self, masters: Callable[[], Sequence[Server]], timeout_seconds: float) -> None:
+        super().__init__()
         self._masters = masters
         self._timeout_seconds = timeout_seconds
 
@@ -91,7 +97,7 @@ class ClusterDiagnosis(Diagnosis):
         masters = self._masters()
         texts = [f"a cluster of {len(masters)} masters"]
         for master in masters:
-            texts += _describe(master, self._timeout_seconds)
+            texts += _describe(self, master, self._timeout_seconds)
         databases = self._setting(masters[0], "cluster-databases")
         if databases is not None and databases > 1:
             texts.append(f"the cluster has {databases} databases, and each has separate locks")
@@ -108,9 +114,14 @@ class ClusterDiagnosis(Diagnosis):
             if self._has_no_replica(master)
         ]
         for master in self._masters():
-            risks += _server_risks(master, self._timeout_seconds)
+            risks += _server_risks(self, master, self._timeout_seconds)
             settings = _settings_of(master, self._timeout_seconds)
-            nodes = settings.request(pack("CLUSTER", "NODES")) or b""
+            nodes = settings.request(pack("CLUSTER", "NODES"))
+            if nodes is None:
+                self.skip(
+                    "for partly migrated slots", "CLUSTER NODES is not available to this user"
+                )
+                continue
             risks += [
                 f"slot {int(slot)} is only partly migrated, so its locks do not serve waiters in "
                 "order: unless a resharding is in progress, run redis-cli --cluster fix"
@@ -123,7 +134,10 @@ class ClusterDiagnosis(Diagnosis):
         if all(self._has_no_replica(master) for master in masters):
             return None
         timeout_ms = self._setting(masters[0], "cluster-node-timeout")
-        return None if timeout_ms is None else timeout_ms / 1000
+        if timeout_ms is None:
+            self.skip(_FAILOVER, "CONFIG GET does not show cluster-node-timeout to this user")
+            return None
+        return timeout_ms / 1000
 
     def _setting(self, server: Server, name: str) -> int | None:
         """Return a numeric setting, or None if the server lacks it or does not reveal it."""
@@ -138,6 +152,7 @@ class QuorumDiagnosis(Diagnosis):
     """Checks each server of a quorum."""
 
     def __init__(self, servers: Sequence[Server], timeout_seconds: float) -> None:
+        super().__init__()
         self._servers = servers
         self._timeout_seconds = timeout_seconds
 
@@ -152,7 +167,7 @@ class QuorumDiagnosis(Diagnosis):
         ]
         for server in self._servers:
             with suppress(BackendUnavailableError):  # risks() reports a server that is down.
-                described = _describe(server, self._timeout_seconds * PROBE_FRACTION)
+                described = _describe(self, server, self._timeout_seconds * PROBE_FRACTION)
                 texts += [f"{server.connector.where}: {text}" for text in described]
         return texts
 
@@ -164,11 +179,11 @@ class QuorumDiagnosis(Diagnosis):
         for server in self._servers:
             try:
                 server.ping(self._timeout_seconds * PROBE_FRACTION)
-                risks += _server_risks(server, self._timeout_seconds * PROBE_FRACTION)
+                risks += _server_risks(self, server, self._timeout_seconds * PROBE_FRACTION)
+            except BackendUnavailableError as error:
+                risks.append(f"a server of the quorum is unavailable: {error}")
             except BackendError as error:
-                risks.append(
-                    f"a server of the quorum is unavailable, so check that it is running: {error}"
-                )
+                risks.append(f"a server of the quorum can't be used: {error}")
         return risks
 
 
@@ -176,10 +191,11 @@ def _settings_of(server: Server, timeout_seconds: float) -> ServerSettings:
     return ServerSettings(server.connections, server.connector.where, timeout_seconds)
 
 
-def _describe(server: Server, timeout_seconds: float) -> list[str]:
+def _describe(diagnosis: Diagnosis, server: Server, timeout_seconds: float) -> list[str]:
     settings = _settings_of(server, timeout_seconds)
     if not settings.info:
-        return ["the server's version is unknown, because INFO is not available to this user"]
+        diagnosis.skip("the server's version", "INFO is not available to this user")
+        return []
     product = _product(settings.info)
     if settings.replicas is None:
         return [product]
@@ -188,9 +204,11 @@ def _describe(server: Server, timeout_seconds: float) -> list[str]:
     return [f"{product} with {settings.replicas} replica{'s' if settings.replicas > 1 else ''}"]
 
 
-def _server_risks(server: Server, timeout_seconds: float) -> list[str]:
+def _server_risks(diagnosis: Diagnosis, server: Server, timeout_seconds: float) -> list[str]:
     settings = _settings_of(server, timeout_seconds)
-    risks = settings.risks(needs_disk=server.needs_disk, min_replicas=server.min_replicas)
+    risks = settings.risks(
+        diagnosis, needs_disk=server.needs_disk, min_replicas=server.min_replicas
+    )
     return [*risks, server.polling.problem] if server.polling.problem else risks
 
 
@@ -222,33 +240,41 @@ def _script_errors(servers: Sequence[Server], timeout_seconds: float) -> list[st
     return errors
 
 
-def _sentinel_risks(sentinels: Sentinels) -> list[str]:
+def _sentinel_risks(diagnosis: Diagnosis, sentinels: Sentinels) -> list[str]:
     """Check that every sentinel responds, and ask the first one whether a failover would work."""
     risks = []
-    checked_failover = False
+    working = []
     for client in sentinels.clients():
-        host = client.connection_pool.connection_kwargs
         try:
-            replicas = client.sentinel_slaves(sentinels.service_name)
+            client.sentinel_master(sentinels.service_name)
+            working.append(client)
         except Exception as error:
-            where = f"{host.get('host')}:{host.get('port')}"
-            risks.append(
-                f"the sentinel {where} is unavailable, so check that it is running: {error}"
-            )
-            continue
-        if checked_failover:
-            continue
-        checked_failover = True
+            risks.append(f"the sentinel {address_of(client)} can't be used: {error}")
+    if working:
+        risks += _failover_risks(diagnosis, working[0], sentinels.service_name)
+    return risks
+
+
+def _failover_risks(diagnosis: Diagnosis, sentinel: RedisClient, service_name: str) -> list[str]:
+    risks = []
+    try:
+        replicas = sentinel.sentinel_slaves(service_name)
+    except Exception as error:
+        diagnosis.skip("whether the sentinels know a replica that can take over", error)
+    else:
         if all(replica["is_sdown"] or replica["is_disconnected"] for replica in replicas):
             risks.append(
                 "no replica can take over when the master fails: add a replica, or reconnect the "
                 "existing replicas"
             )
-        try:
-            client.sentinel_ckquorum(sentinels.service_name)
-        except Exception as error:
+    try:
+        sentinel.sentinel_ckquorum(service_name)
+    except Exception as error:
+        if "NOQUORUM" in str(error):
             risks.append(
                 "the sentinels can't perform a failover, so check that enough of them are "
                 f"running: {error}"
             )
+        else:
+            diagnosis.skip("whether enough sentinels are running for a failover", error)
     return risks

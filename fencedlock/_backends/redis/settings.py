@@ -9,6 +9,7 @@ from typing import Any
 
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.scripts import pack
+from fencedlock._core.diagnosis import NEARLY_FULL, Diagnosis
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 
@@ -66,18 +67,19 @@ class ServerSettings:
         )
         return [danger]
 
-    def risks(self, *, needs_disk: bool, min_replicas: int) -> list[str]:
+    def risks(self, diagnosis: Diagnosis, *, needs_disk: bool, min_replicas: int) -> list[str]:
         """Return all findings, including those that :meth:`dangers` returns.
 
         ``needs_disk`` is False for a server that may lose its data in a restart without harm.
+        The checks of hidden settings are recorded in ``diagnosis`` as skipped.
         """
-        risks = self.dangers()
+        risks = self.dangers() + self._memory_risks(diagnosis)
         if self._eviction_policy() is None:
-            risks.append(self._unchecked("may evict held locks", "maxmemory-policy is noeviction"))
+            self._skip(diagnosis, "may evict held locks", "maxmemory-policy is noeviction")
         if needs_disk:
-            risks += self._restart_risks()
+            risks += self._restart_risks(diagnosis)
         if self.replicas is None:
-            risks.append(self._unchecked("has replicas", "a failover can't lose a held lock"))
+            self._skip(diagnosis, "has replicas", "a failover can't lose a held lock")
         elif self.replicas > min_replicas:
             advice = f"set min_replicas={self.replicas}" if needs_disk else "remove its replicas"
             risks.append(
@@ -86,16 +88,33 @@ class ServerSettings:
             )
         return risks
 
-    def _restart_risks(self) -> list[str]:
+    def _memory_risks(self, diagnosis: Diagnosis) -> list[str]:
+        if not {"maxmemory", "used_memory"} <= self.info.keys():
+            self._skip(diagnosis, "has free memory", "maxmemory leaves room")
+            return []
+        limit_bytes = int(self.info["maxmemory"])
+        used_bytes = int(self.info["used_memory"])
+        used_bytes -= int(self.info.get("mem_not_counted_for_evict", 0))
+        if not limit_bytes or used_bytes <= NEARLY_FULL * limit_bytes:
+            return []
+        risk = (
+            f"{self._server} uses {used_bytes / limit_bytes:.0%} of its maxmemory, and refuses or "
+            "evicts locks when it is full: raise maxmemory, or delete other data"
+        )
+        return [risk]
+
+    def _restart_risks(self, diagnosis: Diagnosis) -> list[str]:
         is_append_only = self._is_append_only()
         if is_append_only is None:
-            return [self._unchecked("keeps held locks after a restart", "appendonly is yes")]
-        return self._fsync_risks() if is_append_only else [self._without_log()]
+            self._skip(diagnosis, "keeps held locks after a restart", "appendonly is yes")
+            return []
+        return self._fsync_risks(diagnosis) if is_append_only else [self._without_log()]
 
-    def _fsync_risks(self) -> list[str]:
+    def _fsync_risks(self, diagnosis: Diagnosis) -> list[str]:
         fsync = self.get("appendfsync")
         if fsync is None:
-            return [self._unchecked("keeps held locks after a crash", "appendfsync is always")]
+            self._skip(diagnosis, "keeps held locks after a crash", "appendfsync is always")
+            return []
         if fsync == "no" and self.get("port") == "0" and self.get("tls-port") in (None, "0"):
             # Only a crash of the machine loses writes then, and all clients are on that machine.
             return []
@@ -115,8 +134,8 @@ class ServerSettings:
             "process may acquire a lock that is still held: set appendonly to yes"
         )
 
-    def _unchecked(self, question: str, wanted: str) -> str:
-        return (
-            f"could not check whether {self._server} {question} (INFO and CONFIG GET don't show "
-            f"it). In the server's configuration, make sure that {wanted}"
+    def _skip(self, diagnosis: Diagnosis, question: str, wanted: str) -> None:
+        diagnosis.skip(
+            f"whether {self._server} {question} (INFO and CONFIG GET don't show it to this user)",
+            f"in the server's configuration, make sure that {wanted}",
         )

@@ -73,12 +73,16 @@ SAFE = {"appendonly": "yes", "appendfsync": "always"}
         (SAFE | {"maxmemory_policy": "volatile-random"}, "", ["(it is volatile-random)"]),
         (SAFE, "-publish", ["waiters poll"]),
         (SAFE, "-config", ["make sure that appendfsync is always"]),
-        (SAFE, "-info", ["has replicas (INFO"]),
-        (SAFE, "-info -config", ["is noeviction", "appendonly is yes", "has replicas (INFO"]),
+        (SAFE, "-info", ["version", "free memory", "has replicas (INFO"]),
+        (
+            SAFE,
+            "-info -config",
+            ["version", "free memory", "is noeviction", "appendonly is yes", "has replicas (INFO"],
+        ),
     ],
     ids=str,
 )
-def test_the_doctor_warns_of_each_unsafe_or_unreadable_setting(
+def test_the_doctor_reports_each_unsafe_or_unreadable_setting(
     settings: dict[str, str],
     rules: str,
     expected: list[str],

@@ -308,11 +308,11 @@ def test_the_doctor_reports_why_no_failover_is_possible(
         main(["doctor", "--url", service.url])
         return capsys.readouterr().out
 
-    assert "check that it is running" not in output()
+    assert "can't be used" not in output()
     assert "take over" not in output()
     for sentinel in service.sentinels[1:]:
         sentinel.kill()
-    assert output().count("check that it is running") == 2
+    assert output().count("can't be used") == 2
     eventually(lambda: "check that enough of them are running: NOQUORUM" in output())
     for server in service.servers[1:]:
         server.kill()
