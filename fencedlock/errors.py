@@ -196,7 +196,7 @@ class AcquireTimeoutError(FencedLockError, TimeoutError):
     """
 
     holder: str | None = None
-    """The holder's host name, process ID and native thread ID, separated by slashes."""
+    """The holding thread or task, in the form of :attr:`fencedlock.LockInfo.holder`."""
     held_since: float | None = None
     """When the holder acquired the lock, as a Unix timestamp in seconds."""
     waiters: int | None = None

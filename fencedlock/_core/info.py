@@ -16,7 +16,7 @@ class Waiter:
     acquisition_id: str
     """The unique ID of this attempt to acquire the lock."""
     holder: str
-    """The waiter's host name, process ID and native thread ID, separated by slashes."""
+    """The waiting thread or task, in the form of :attr:`LockInfo.holder`."""
     remaining: float
     """The seconds until the waiter's place in the queue expires, unless the waiter renews it."""
     permits: int = -1
@@ -32,7 +32,7 @@ class Holder:
     acquisition_id: str
     """The unique ID of this acquisition."""
     holder: str
-    """The holder's host name, process ID and native thread ID, separated by slashes."""
+    """The holding thread or task, in the form of :attr:`LockInfo.holder`."""
     token_number: int
     """The number of the holder's fencing token."""
     remaining: float
@@ -110,10 +110,15 @@ class LockInfo:
     ``token_number`` then describe the holder that released the lock.
     """
     holder: str | None
-    """The holder's host name, process ID and native thread ID, or None if the lock is free.
+    """The thread or task that holds the lock, or None if the lock is free.
 
-    For a detached lock, the value identifies the thread that detached the lock. On Redis, a very
-    long host name can leave no room for the thread ID.
+    The value consists of the host name, the process ID, the native thread ID and a name, separated
+    by slashes: ``web-1/220/231/@export-17`` for a thread, and ``web-1/220/220/export-17`` for a
+    task. The name is the one that the thread or task had when it requested the lock, cut to 40
+    characters and with underscores for spaces. The name ``MainThread`` is left out.
+
+    For a detached lock, the value identifies the thread that detached the lock. On Redis, a long
+    host name can leave less room for the name and the thread ID.
     """
     token_number: int | None
     """The number of the holder's fencing token, or None if the lock is free."""

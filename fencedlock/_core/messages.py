@@ -5,12 +5,16 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterable
+import time
 
 from fencedlock._core.claims import KEPT, LOST
 from fencedlock._core.info import DETACHED, Holder, LockInfo
 
+THREAD_NAME_MARK = "@"
+"""Tells the name of a thread from the name of a task in ``Owner.holder``."""
+
 _HOLDER = re.compile(r"([^/ ]+)/([0-9]+)(?:/([0-9]+)(?:/([^ ]*))?)?(?: (.+))?")
-"""Matches ``Owner.holder``: the host, the process, and perhaps a thread, a task and a label."""
+"""Matches ``Owner.holder``: the host, the process, and perhaps a thread, a name and a label."""
 
 
 def for_several_processes() -> str:
@@ -25,8 +29,15 @@ def who(holder: str) -> str:
     found = _HOLDER.fullmatch(holder)
     if found is None:
         return holder
-    host, pid, thread, task, label = found.groups()
-    details = [thread not in (None, pid) and f"thread {thread}", task and f"task {task}", label]
+    host, pid, thread, name, label = found.groups(default="")
+    if name.startswith(THREAD_NAME_MARK):
+        details = [f"thread {thread} '{name.removeprefix(THREAD_NAME_MARK)}'", label]
+    else:
+        details = [
+            "" if thread in ("", pid) else f"thread {thread}",
+            name and f"task {name}",
+            label,
+        ]
     shown = ", ".join(each for each in details if each)
     return f"pid {pid} on {host} ({shown})" if shown else f"pid {pid} on {host}"
 
@@ -46,6 +57,21 @@ def why_busy(held: LockInfo | Holder) -> str:
     cause = causes.get(held.acquisition_id or "", "detached it")
     time_left = f" for another {held.remaining:.0f} s" if held.remaining >= 1 else ""
     return f"kept{time_left} after {holder} {cause}"
+
+
+def held_since(timestamp: float) -> str:
+    """Say when a hold began, as in ``since 2026-03-01 12:00:00 UTC (25.0s ago)``."""
+    moment = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(timestamp))
+    return f"since {moment} ({time_since(timestamp)} ago)"
+
+
+def time_since(timestamp: float) -> str:
+    """Return the age of a Unix timestamp in a short form, such as ``25.0s`` or ``3h``."""
+    seconds = max(0.0, time.time() - timestamp)
+    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f}{unit}"
+    return f"{seconds:.1f}s"
 
 
 def blocked_by(info: LockInfo) -> str:

@@ -107,6 +107,7 @@ class Acquisition(ABC):
     ) -> None:
         self.settings: HandleSettings = settings
         self.state: ClientState = settings.state
+        owner.update_holder()
         self._owner = owner
         self._detached = detached
         self._blocking = timeout_seconds > 0

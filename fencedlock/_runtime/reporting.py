@@ -9,7 +9,14 @@ from contextlib import AbstractContextManager
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import is_final
 from fencedlock._core.info import LockInfo
-from fencedlock._core.messages import blocked_by, counted, holder_has_left, who, why_busy
+from fencedlock._core.messages import (
+    blocked_by,
+    counted,
+    held_since,
+    holder_has_left,
+    who,
+    why_busy,
+)
 from fencedlock._core.responses import ClaimResponse, Waiting
 from fencedlock._core.retries import SLOW_SECONDS
 from fencedlock._platform.clock import now_seconds
@@ -72,6 +79,7 @@ def log_long_wait(claim: Claim, info: LockInfo | FencedLockError) -> None:
         held = why_busy(info) if info.holder else "no holder"
         if info.holder and not holder_has_left(info):
             held += f" with token {info.token_number}"
+            held += f" {held_since(info.held_since)}" if info.held_since else ""
         if info.blockers:
             held += f"; {blocked_by(info)}"
         held += f"; {counted(len(info.waiters), 'waiter')}"

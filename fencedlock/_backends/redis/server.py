@@ -78,7 +78,7 @@ _COMPACT_BYTES = 64
 
 
 def _shortened(holder: str) -> str:
-    """Shorten the task's name, or else leave out the task and then the thread, so that it fits.
+    """Shorten the name of the thread or task, or else leave it out and then the thread's id.
 
     The host and the process always stay whole. If they alone are too long, nothing is left out.
     """

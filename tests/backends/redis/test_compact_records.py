@@ -48,7 +48,7 @@ def test_the_record_of_a_task_is_compact_and_names_its_process(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    task_name = task_name[: owners.MAX_TASK_NAME]
+    task_name = task_name[: owners.MAX_NAME]
 
     async def hold() -> None:
         async with fencedlock.asyncio.RLock(name, client=client):
@@ -87,7 +87,7 @@ def test_a_host_name_that_cannot_fit_is_not_shortened(
     def hold() -> None:
         with fencedlock.RLock(name, client=client):
             whole = f"{host}/{os.getpid()}/{threading.get_native_id()}"
-            assert client.inspect(name).holder == whole
+            assert client.inspect(name).holder == f"{whole}/@{threading.current_thread().name}"
 
     on_host(monkeypatch, host, hold)
 
