@@ -7,6 +7,7 @@ estimate of the server's clock, and sends the request again.
 
 from __future__ import annotations
 
+from fencedlock._core.failures import timed_out
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError
 
@@ -62,7 +63,7 @@ class ServerTime:
 
 def clock_jump_error() -> BackendUnavailableError:
     """Return the error for a server that rejects every request as late."""
-    return BackendUnavailableError(
-        f"the lock server rejected {MAX_LATE} requests in a row as too late. Check whether the "
-        "server's clock is jumping"
+    return timed_out(
+        f"the lock server rejected {MAX_LATE} requests in a row as too late. Either they were "
+        "delayed in this process, in the network or in the server, or the server's clock is jumping"
     )

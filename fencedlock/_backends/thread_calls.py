@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
-from fencedlock._core.failures import is_final, record_attempt
+from fencedlock._core.failures import is_final, record_attempt, timed_out
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
-from fencedlock._core.retries import GRACE_SECONDS, MIN_REQUEST_SECONDS
+from fencedlock._core.retries import GRACE_SECONDS, MIN_REQUEST_SECONDS, STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.threads import service_executor
 from fencedlock.errors import BackendUnavailableError
@@ -55,9 +55,11 @@ class _Lane:
         """Record that a lock request or a release has received its response."""
         self.responded_at = now_seconds()
 
-    def record_failure(self) -> None:
-        """Record that a lock request or a release has ended without a response."""
-        self._failed_at = now_seconds()
+    def record_failure(self, due_at: float) -> None:
+        """Record that a lock request or a release with this deadline has got no response."""
+        now = now_seconds()
+        if now < due_at + STALL_SECONDS:  # Otherwise the process was paused.
+            self._failed_at = now
 
     def raise_if_unresponsive(self, since: float) -> None:
         """Raise BackendUnavailableError if a request failed after ``since`` and the last response.
@@ -69,7 +71,7 @@ class _Lane:
 
 
 def _not_sent() -> BackendUnavailableError:
-    error = BackendUnavailableError(
+    error = timed_out(
         "the request was not sent, because the lock server did not respond to earlier requests "
         "in time"
     )
@@ -215,14 +217,14 @@ class ThreadCalls:
         def send_in_time() -> _T:
             lane.raise_if_unresponsive(asked_at)
             sent_at = now_seconds()
-            left = claim.give_up_at - sent_at
+            seconds = min(timeout_seconds, max(claim.give_up_at - sent_at, MIN_REQUEST_SECONDS))
             try:
-                return send(min(timeout_seconds, max(left, MIN_REQUEST_SECONDS)))
+                return send(seconds)
             except BackendUnavailableError as error:
                 responded_at = self._backend.responded_at(self._backend.server_of(claim.bound))
                 is_only_slow = responded_at > (sent_at + now_seconds()) / 2
                 if not (is_final(error) or is_only_slow):  # The other tasks would pause and retry.
-                    lane.record_failure()
+                    lane.record_failure(sent_at + seconds)
                 raise
 
         request = self._submit(send_in_time, threads=lane.request_threads)
@@ -258,12 +260,13 @@ class ThreadCalls:
         lane = self._lane(hold.bound)
 
         def send(hold: Hold) -> ReleaseResponse:
-            if now_seconds() - asked_at >= timeout_seconds:
+            sent_at = now_seconds()
+            if sent_at - asked_at >= timeout_seconds:
                 lane.raise_if_unresponsive(asked_at)  # The heartbeat takes over.
             try:
                 response = hold.bound.release(hold, timeout_seconds)
             except BackendUnavailableError:
-                lane.record_failure()
+                lane.record_failure(sent_at + timeout_seconds)
                 raise
             lane.record_response()
             return response

@@ -28,8 +28,13 @@ Reason = Literal[
     "lease gone",  # etcd does not know the lease, or has forgotten it.
     "newer format",  # The server has refused a request and changed nothing. No retry can succeed.
     "request pending",  # Nothing was sent, because an earlier request has had no response yet.
+    "stall",  # A timeout that a pause or an overload of this process has caused. It is no outage.
+    "timeout",  # The time has run out, and nothing else is known.
+    "timeout or stall",  # A timeout whose message already names both possible causes.
 ]
 """The failures that need special handling. They are strings, because pickles contain them."""
+
+_TIMEOUTS: tuple[Reason, ...] = ("stall", "timeout", "timeout or stall")
 
 
 def with_reason(error: _Error, reason: Reason) -> _Error:
@@ -41,6 +46,16 @@ def with_reason(error: _Error, reason: Reason) -> _Error:
 def has_reason(error: object, reason: Reason) -> bool:
     """Return True for an error on which :func:`with_reason` has recorded this reason."""
     return isinstance(error, FencedLockError) and error._reason == reason
+
+
+def timed_out(message: str) -> BackendUnavailableError:
+    """Return the error for a request whose time has run out, without a sign of the cause."""
+    return with_reason(BackendUnavailableError(message), "timeout")
+
+
+def is_timeout(error: object) -> bool:
+    """Return True for an error from :func:`timed_out`, whatever its cause has turned out to be."""
+    return isinstance(error, FencedLockError) and error._reason in _TIMEOUTS
 
 
 def kind_conflict(message: str, lock: str) -> ConfigurationError:

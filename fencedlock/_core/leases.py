@@ -11,10 +11,7 @@ The client's clock may run slower than the server's. NTP allows each clock to dr
 which is 15 ms in a lease of 30 s.
 """
 
-NOT_OURS_REASON = (
-    "the server no longer lists this process as its holder. Likely causes: force_release(), data "
-    "loss on the server (restart, failover, FLUSHALL, eviction), or a pause longer than the lease"
-)
+NOT_OURS_REASON = "the server no longer lists this process as its holder"
 EXPIRED_REASON = "its lease expired before it could be renewed"
 STEP_DOWN_REASON = "its lease could not be renewed and is about to expire"
 CLOSED_REASON = "its client was closed"

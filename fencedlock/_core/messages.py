@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable
 import time
+from collections.abc import Iterable
 
 from fencedlock._core.claims import KEPT, LOST
 from fencedlock._core.info import DETACHED, Holder, LockInfo

@@ -27,6 +27,9 @@ GRACE_SECONDS = 0.75
 This also ends a wait for a connection or a thread behind the client's other callers.
 """
 
+STALL_SECONDS = 1.0
+"""A thread or task that runs this much too late has stalled. See ``_runtime/stalls.py``."""
+
 SHORT_SECONDS = 0.25
 """A caller with less time left than this has as good as none.
 

@@ -42,6 +42,7 @@ from fencedlock._runtime.local_queues import LocalQueue, inherited_grant
 from fencedlock._runtime.loss import report_owner_ended
 from fencedlock._runtime.owners import TaskOwner, current_owner, new_claim_id
 from fencedlock._runtime.reporting import log_long_wait
+from fencedlock._runtime.stalls import Attempt
 from fencedlock._runtime.takeover import check_delay_seconds, holder_has_ended, take_over
 from fencedlock.errors import (
     AcquireCancelledError,
@@ -66,6 +67,9 @@ LISTENING_SECONDS = 1.0
 
 After that it goes on without notifications, and polls the server more often.
 """
+
+AFTER_STALL_SECONDS = 1.0
+"""The time for the repeat of a request whose caller stood still. It may need a new connection."""
 
 POLL_SECONDS_PER_CLAIM = 0.01
 """Keeps the polls with which a client's waiters look for an outage below 100 per second."""
@@ -224,6 +228,7 @@ class Acquisition(ABC):
                 await self.sleep(claim, min(give_up_at, check_at) - now, at_server=False)
                 if claim.inherited is not None:
                     break
+                self.state.stalls.caller_woke(min(give_up_at, check_at), now_seconds())
         return not claim.closed
 
     async def _wait_at_server(self, claim: Claim, response: ClaimResponse) -> Grant | None:
@@ -276,6 +281,7 @@ class Acquisition(ABC):
             else:
                 until = min(poll_at, keepalive_at, self._log_at)
                 await self.sleep(claim, until - now, at_server=True)
+                self.state.stalls.caller_woke(until, now_seconds())
 
     async def _wait_for_higher_limit(self, claim: Claim) -> None:
         """Sleep for a while, because the claim requests more permits than its semaphore has."""
@@ -285,7 +291,7 @@ class Acquisition(ABC):
                 seconds = min(self._deadline - now_seconds(), SLOW_SECONDS)
                 await self.sleep(claim, seconds, at_server=False)
 
-    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:  # noqa: C901, PLR0912
+    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:  # noqa: C901, PLR0912, PLR0915
         """Request the lock until the server responds. With ``join``, join its queue if it is busy.
 
         A request gets the time that is left until the caller gives up, which is at its timeout or
@@ -295,6 +301,9 @@ class Acquisition(ABC):
         then 2 s and so on, but no request starts later than ``GRACE_SECONDS`` after the caller's
         timeout. See decision 42.
 
+        If the caller stood still during a request, the failure says nothing about the server. All
+        this then starts again, once, and with at least ``AFTER_STALL_SECONDS``.
+
         Raises:
             BackendUnavailableError: The server has not responded in that time.
         """
@@ -302,8 +311,10 @@ class Acquisition(ABC):
         retries: Retries | None = None
         outage_seconds = state.outage_timeout
         restarts = 0
+        has_stalled = False
+        deadline = claim.give_up_at
         asked_at = now_seconds()
-        give_up_at = min(claim.give_up_at, asked_at + outage_seconds)
+        give_up_at = min(deadline, asked_at + outage_seconds)
         if claim.queue is not None:  # The part of an outage that it has spent in there counts too.
             give_up_at = min(give_up_at, claim.queue.give_up_at(claim, outage_seconds))
         while True:
@@ -322,15 +333,22 @@ class Acquisition(ABC):
             except (BackendError, ConfigurationError) as error:
                 if not was_sent(error):
                     claim.not_sent(existed_before=existed_before)
-                if retries is None and self._was_only_slow(claim, error, asked_at, until):
+                attempt = Attempt(asked_at, seconds, now_seconds())
+                may_retry = isinstance(error, BackendUnavailableError) and not is_final(error)
+                is_first_failure = may_retry and retries is None
+                if is_first_failure and not has_stalled and state.stalls.has_hit(attempt):
+                    has_stalled = True
+                    deadline = max(deadline, attempt.ended_at + AFTER_STALL_SECONDS)
+                    give_up_at = min(deadline, attempt.ended_at + outage_seconds)
+                elif is_first_failure and self._was_only_slow(claim, attempt, until, deadline):
                     restarts += 1
                     outage_seconds = MIN_REQUEST_SECONDS * 2**restarts
-                    give_up_at = min(claim.give_up_at, now_seconds() + outage_seconds)
+                    give_up_at = min(deadline, attempt.ended_at + outage_seconds)
                 else:
-                    _record_failure(state, claim, error, asked_at)
-                    if not isinstance(error, BackendUnavailableError) or is_final(error):
+                    _record_failure(state, claim, error, attempt)
+                    if not isinstance(error, BackendUnavailableError) or not may_retry:
                         raise
-                    retries = retries or Retries(claim.give_up_at, outage_seconds)
+                    retries = retries or Retries(deadline, outage_seconds)
                     retries.failed(error, now_seconds())
                     give_up_at = retries.give_up_at
             else:
@@ -365,20 +383,17 @@ class Acquisition(ABC):
 
     # --- decisions of the loop
 
-    def _was_only_slow(
-        self, claim: Claim, error: FencedLockError, asked_at: float, until: float
-    ) -> bool:
+    def _was_only_slow(self, claim: Claim, attempt: Attempt, until: float, deadline: float) -> bool:
         """Return True if a request has run out of time on a server that is responding.
 
         That does not show an outage. A handshake, a pause of this process or the callers ahead of
         this one may have used up the time.
         """
-        if not isinstance(error, BackendUnavailableError) or is_final(error):
+        asked_at = attempt.asked_at
+        now = attempt.ended_at
+        if not until - SHORT_SECONDS <= now < deadline + GRACE_SECONDS:
             return False
-        now = now_seconds()
-        if not until - SHORT_SECONDS <= now < claim.give_up_at + GRACE_SECONDS:
-            return False
-        if until - asked_at >= self.settings.request_seconds and now < claim.give_up_at:
+        if until - asked_at >= self.settings.request_seconds and now < deadline:
             return False  # A longer outage timeout would not give the next request more time.
         return self.state.has_responded_since(claim.bound, asked_at)
 
@@ -518,11 +533,12 @@ def _record_response(state: ClientState, claim: Claim, response: ClaimResponse) 
 
 
 def _record_failure(
-    state: ClientState, claim: Claim, error: FencedLockError, asked_at: float
+    state: ClientState, claim: Claim, error: FencedLockError, attempt: Attempt
 ) -> None:
     """Record that a request has failed, and add the lock's name to a backend's error."""
     if isinstance(error, BackendUnavailableError) and began_at(error) is None:
-        record_attempt(error, sent=was_sent(error), asked_at=asked_at)
+        record_attempt(error, sent=was_sent(error), asked_at=attempt.asked_at)
+    state.explain(error, claim.bound, attempt)
     if isinstance(error, BackendUnavailableError) and not state.closed:
         state.outage.began(error, state.backend.server_of(claim.bound))
     if isinstance(error, BackendError) and error.lock is None:

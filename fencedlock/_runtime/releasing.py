@@ -31,6 +31,7 @@ from fencedlock._platform.log import logger
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import is_lost, lock_for_on_lost, report_lost, report_safe
 from fencedlock._runtime.owners import TaskOwner
+from fencedlock._runtime.stalls import Attempt
 from fencedlock.errors import BackendUnavailableError, FencedLockError, LockLostError
 
 ATTEMPTS = 2
@@ -158,8 +159,13 @@ def _begin_retry(state: ClientState, hold: Hold, outcome: Outcome, attempts: int
     """Like :func:`_begin_attempt`, after this many attempts. Only silence is worth a retry."""
     if not isinstance(outcome, BackendUnavailableError):
         return 0.0
+    hold.had_trouble("a request to release the lock failed")
     if attempts < ATTEMPTS and not is_final(outcome):
         return _begin_attempt(state, hold)
+    # A release does not read the clock, so assume that it has ended on time.
+    seconds = state.release_seconds(hold.lease_seconds)
+    now = now_seconds()
+    state.explain(outcome, hold.bound, Attempt(now - seconds, seconds, now))
     if hold.release_group is not None:
         hold.release_group.found_silent(_server_of(state, hold))
     return 0.0

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager
 
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.failures import is_final
+from fencedlock._core.failures import has_reason, is_final
 from fencedlock._core.info import LockInfo
 from fencedlock._core.messages import (
     blocked_by,
@@ -107,15 +107,26 @@ class Outage:
         """For each unreachable server, the time of the first request that got no response."""
         self._logged: set[Hashable] = set()
         self._holds = holds
+        self._log_stall_at = 0.0
 
     def began(self, error: BackendUnavailableError, server: Hashable) -> None:
         """Record that a request got no response. A final error is left to the caller to report."""
+        if has_reason(error, "stall"):
+            self._log_stall(error)
+            return
         self.since.setdefault(server, now_seconds())
         if server not in self._logged and not is_final(error):
             self._logged.add(server)
             leases = "Held locks stay valid until their leases expire. "
             text = "%s. %sRetrying until each waiting call reaches its timeout or outage_timeout"
             logger.warning(text, str(error).rstrip("."), leases if self._holds() else "")
+
+    def _log_stall(self, error: BackendUnavailableError) -> None:
+        """Log a timeout that is no outage. An overload causes many, so most are left out."""
+        now = now_seconds()
+        if now >= self._log_stall_at:
+            self._log_stall_at = now + SLOW_SECONDS
+            logger.warning("%s", str(error))
 
     def answered(self, response: ClaimResponse, server: Hashable) -> None:
         """Record that a server has responded to a claim."""

@@ -11,7 +11,7 @@ import pytest
 from fencedlock._base.handle import handle_of
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import Deadline
-from fencedlock._runtime.loss import short_reason
+from fencedlock._runtime.loss import why_lost
 from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock.errors import FencedLockError, LockLostError
 from fencedlock.testing._locks import POLL_SECONDS, release
@@ -81,7 +81,7 @@ class Held:
             raise self._unconfirmed(error) from None
 
     def _lost(self) -> NotHeld:
-        reason = short_reason(self._hold)
+        reason = why_lost(self._hold)
         what = "its value of" if self.need.pool else "the resource"
         return NotHeld(
             f"fencedlock: this worker has lost {what} {self.need.resource}, so another test may "

@@ -11,6 +11,7 @@ from fencedlock._core.failures import (
     has_reason,
     is_final,
     record_attempt,
+    timed_out,
     was_sent,
     with_reason,
 )
@@ -108,7 +109,7 @@ def no_connection(target: Target, *, was_reached: bool) -> BackendUnavailableErr
         why = "the connection timed out; the server may be unreachable, or overloaded"
     if target.password is not None and target.password.is_function:
         why += ". It is also possible that the password function has not returned in time"
-    return _not_connected(target, why)
+    return with_reason(_not_connected(target, why), "timeout")
 
 
 def _not_connected(target: Target, why: str) -> BackendUnavailableError:
@@ -119,7 +120,21 @@ def _not_connected(target: Target, why: str) -> BackendUnavailableError:
 
 def no_response(target: Target) -> BackendUnavailableError:
     """Return the error for a request that was sent, and has timed out."""
-    return unavailable(target, "it did not respond in time", sent=True)
+    return with_reason(unavailable(target, "it did not respond in time", sent=True), "timeout")
+
+
+def no_free_connection(target: Target, *, server_responds: bool) -> BackendUnavailableError:
+    """Return the error for a request that has timed out behind the client's other requests."""
+    server = f"the lock server at {target.where}"
+    if server_responds:
+        error = timed_out(
+            f"{server} is responding, but all connections were busy with other requests: unless "
+            "this process or the server is short of CPU time, increase max_connections"
+        )
+    else:
+        error = timed_out(f"{server} is unavailable: it has not responded to earlier requests")
+    record_attempt(error, sent=False)
+    return error
 
 
 def unconfirmed(target: Target) -> BackendUnavailableError:

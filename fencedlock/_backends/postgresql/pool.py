@@ -359,10 +359,9 @@ class Pool:
                     raise self._timeout_error(self.responded_at > 0)
                 if loan.carriers:
                     raise errors.no_response(self._target)
-                why = "it has not responded to earlier requests"
-                if self.responded_at > loan.until - loan.timeout_seconds:
-                    why = "all connections were busy with other requests: increase max_connections"
-                raise errors.unavailable(self._target, why, sent=False)
+                # This thread may have woken long after its deadline.
+                server_responds = self.responded_at > now_seconds() - loan.timeout_seconds
+                raise errors.no_free_connection(self._target, server_responds=server_responds)
 
     def _lent(self) -> dict[Slot, Loan]:
         return {slot: loan for loan in self._loans if (slot := loan.slot) and not loan.is_over}

@@ -25,7 +25,7 @@ from fencedlock._backends.redis.errors import Meaning, meaning_of
 from fencedlock._backends.redis.handshakes import Handshakes
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
-from fencedlock._core.failures import record_attempt
+from fencedlock._core.failures import record_attempt, timed_out
 from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import (
@@ -470,7 +470,7 @@ class Connections:
     def _no_connection_error(self) -> BackendUnavailableError:
         if len(self._known) < MAX_CONNECTIONS:
             return self._connector.unfinished_error()
-        return BackendUnavailableError(
+        return timed_out(
             f"all {MAX_CONNECTIONS} connections to the lock server at "
             f"{self._connector.where} are waiting for responses"
         )

@@ -41,7 +41,7 @@ from fencedlock._backends.redis.first_connection import (
 from fencedlock._backends.redis.redis_py import ClientConnection, with_socket_wrapper
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._backends.redis.wire import BoundedSocket, Wire
-from fencedlock._core.failures import as_final
+from fencedlock._core.failures import as_final, timed_out, with_reason
 from fencedlock._core.formats import newer_format
 from fencedlock._core.messages import for_several_processes
 from fencedlock._core.passwords import Password
@@ -303,7 +303,7 @@ class Connector:
         reason = UNFINISHED
         if self._password is not None and self._password.is_function:
             reason += ". It is also possible that the password function has not returned in time"
-        return self._cannot_connect(reason)
+        return with_reason(self._cannot_connect(reason), "timeout")
 
     def _first_connection_error(self, error: Exception, ours: BackendError) -> BackendError:
         """Return what replaces the usual translation, ``ours``, if the address may be wrong."""
@@ -314,7 +314,7 @@ class Connector:
         if is_silent_handshake(error):
             return as_final(self._cannot_connect(NO_HANDSHAKE))
         if self.is_timeout(error):
-            return self._cannot_connect(NO_REPLY)
+            return with_reason(self._cannot_connect(NO_REPLY), "timeout")
         if is_hang_up(error) and self._may_be_redis():
             return ours
         return as_final(self._cannot_connect(explain_failure(error, uses_tls=self._uses_tls)))
@@ -341,7 +341,9 @@ class Connector:
             return BackendUnavailableError(f"{where} is temporarily unavailable: {said}")
         if meaning is Meaning.MISCONFIGURED:
             return BackendMisconfiguredError(f"{where} refused the request: {said}")
-        if self.is_timeout(error) or isinstance(error, (self.exceptions.ConnectionError, OSError)):
+        if self.is_timeout(error):
+            return timed_out(f"{where} did not respond: {words}")
+        if isinstance(error, (self.exceptions.ConnectionError, OSError)):
             return BackendUnavailableError(f"{where} did not respond: {words}")
         if isinstance(error, self.exceptions.ResponseError):
             return BackendError(f"{where} returned an error: {said}")

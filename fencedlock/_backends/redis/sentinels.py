@@ -14,7 +14,12 @@ from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.errors import words_of
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
-from fencedlock._core.failures import as_final, is_final
+from fencedlock._core.failures import (
+    as_final,
+    is_final,
+    timed_out,
+    with_reason,
+)
 from fencedlock._core.messages import numbered
 from fencedlock._core.passwords import Password
 from fencedlock._core.retries import SHORT_SECONDS
@@ -261,7 +266,9 @@ class Sentinels:
             return BackendMisconfiguredError(text)
         failure = f"no sentinel of {self.service_name} can be used"
         lasting = [error for error in errors if is_final(error)]
-        if len(lasting) < len(self._clients):  # A silent one may only be slow.
+        if len(errors) < len(self._clients):  # A silent one may only be slow.
+            return timed_out(f"{failure}: {self._describe_all()}")
+        if len(lasting) < len(self._clients):
             return BackendUnavailableError(f"{failure}: {self._describe_all()}")
         # No sentinel has ever named a master, and these errors say what to check in the URL.
         if [error for error in lasting if not isinstance(error, BackendUnavailableError)]:
@@ -318,12 +325,14 @@ class SentinelConnector(Connector):
         ours = super().error_for(error)
         if ours is error or not isinstance(ours, BackendUnavailableError):
             return ours
-        cause = self.sentinels.explain_outage()
-        return BackendUnavailableError(f"{str(ours).rstrip('.')}. {cause}") if cause else ours
+        if cause := self.sentinels.explain_outage():
+            ours.args = (f"{str(ours).rstrip('.')}. {cause}",)
+        return ours
 
     def unfinished_error(self) -> BackendUnavailableError:
-        cause = self.sentinels.explain_outage()
-        return self._cannot_connect(f"timed out. {cause}") if cause else super().unfinished_error()
+        if cause := self.sentinels.explain_outage():
+            return with_reason(self._cannot_connect(f"timed out. {cause}"), "timeout")
+        return super().unfinished_error()
 
     def probe_address(self) -> None:
         for client in self.sentinels.clients():

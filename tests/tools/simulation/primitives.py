@@ -299,6 +299,7 @@ TIME = SimpleNamespace(
     time_ns=lambda: int(wall_clock() * 1e9),
     monotonic=now_seconds,
     perf_counter=now_seconds,
+    process_time=lambda: 0.0,
 )
 _RANDOM = SimpleNamespace(
     uniform=lambda least, most: here().rng.uniform(least, most), Random=random.Random

@@ -6,13 +6,13 @@ from typing import Any, NamedTuple
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.etcd.rpc.channels import Channel
-from fencedlock._backends.etcd.rpc.errors import RpcError, details_of
+from fencedlock._backends.etcd.rpc.errors import RpcError, details_of, is_timeout
 from fencedlock._backends.etcd.rpc.first_connection import advice_for
 from fencedlock._backends.etcd.rpc.grpc_process import Gate
 from fencedlock._backends.etcd.rpc.leader_check import NO_LEADER, LeaderCheck
 from fencedlock._backends.etcd.rpc.round_trips import RoundTrips
 from fencedlock._backends.etcd.rpc.settings import Settings
-from fencedlock._core.failures import as_final
+from fencedlock._core.failures import as_final, with_reason
 from fencedlock._core.messages import numbered
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError
@@ -27,6 +27,7 @@ class _Failure(NamedTuple):
     at: float
     details: str
     was_connected: bool
+    was_silent: bool
 
 
 class Failures:
@@ -46,7 +47,9 @@ class Failures:
     def record(self, error: RpcError, channel: Channel, grpc: Any, gate: Gate) -> None:
         """Record that an endpoint is unavailable. If it is connected, ask it about its leader."""
         index = channel.pool.endpoint
-        failure = _Failure(now_seconds(), details_of(error), channel.is_connected)
+        details = details_of(error)
+        was_silent = is_timeout(error) or "connection attempt timed out" in details
+        failure = _Failure(now_seconds(), details, channel.is_connected, was_silent)
         self._latest[index] = failure
         check = self._checks.get(index)
         if failure.was_connected and not (check and check.is_running):
@@ -61,6 +64,8 @@ class Failures:
         """Return the error for a call whose last attempt has failed at this endpoint."""
         failures = {**self._current_failures(), index: self._latest[index]}
         error = BackendUnavailableError(self._describe_all(failures))
+        if failures[index].was_silent and not self._lacks_leader(index, failures[index]):
+            with_reason(error, "timeout")
         suspects = [each for each in list(self._latest.values()) if self._advice_for(each)]
         return as_final(error) if len(suspects) == len(self._settings.endpoints) else error
 

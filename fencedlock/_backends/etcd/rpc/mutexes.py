@@ -6,10 +6,11 @@ import copy
 from collections.abc import Callable
 from typing import TypeVar
 
+from fencedlock._core.failures import timed_out
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, Mutex, is_owned, raise_if_handlers
 from fencedlock._platform.waits import SLICE_SECONDS, acquire_within
-from fencedlock.errors import BackendError, BackendUnavailableError
+from fencedlock.errors import BackendError
 
 _Result = TypeVar("_Result")
 
@@ -82,7 +83,7 @@ class SingleFlight:
             seconds_left = give_up_at - now_seconds()
             if seconds_left <= 0:
                 cause = self._explain() or "etcd did not respond"
-                raise BackendUnavailableError(f"timed out waiting for {self._purpose}: {cause}")
+                raise timed_out(f"timed out waiting for {self._purpose}: {cause}")
             waiter.ended.wait(min(seconds_left, SLICE_SECONDS))  # An interrupt may skip set().
             if waiter.failure is not None:
                 raise copy.copy(waiter.failure)

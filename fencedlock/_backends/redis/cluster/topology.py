@@ -22,7 +22,11 @@ from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.first_connection import CHECK_ADDRESS
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._core.backend import BackendSettings
-from fencedlock._core.failures import is_final, record_attempt
+from fencedlock._core.failures import (
+    is_final,
+    record_attempt,
+    timed_out,
+)
 from fencedlock._core.messages import numbered
 from fencedlock._core.passwords import Password
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -299,9 +303,7 @@ class Topology:
         The error is final only if those of all nodes are.
         """
         if not deadline.left():
-            return BackendUnavailableError(
-                "no node of the cluster has returned the slot map in time"
-            )
+            return timed_out("no node of the cluster has returned the slot map in time")
         last_error = None
         for endpoint in endpoints:
             asked_at = now_seconds()

@@ -17,7 +17,9 @@ from fencedlock._backends.redis.quorum.nodes import Node, Steps
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.failures import (
     as_final,
+    has_reason,
     is_final,
+    is_timeout,
     record_attempt,
     was_sent,
     with_reason,
@@ -282,6 +284,9 @@ def no_majority_error(nodes: Sequence[Node], results: Sequence[object]) -> Excep
         f"only {responded} of the {len(nodes)} lock servers can be used, but {len(nodes) // 2 + 1} "
         f"are needed: {describe_failures(nodes, results)}"
     )
+    late = [each for each in errors if is_timeout(each) or has_reason(each, "request pending")]
+    if responded + undecided + len(late) > len(nodes) // 2:
+        with_reason(error, "timeout")
     # Only servers that have never responded count, so a majority that once worked is waited for.
     if len(nodes) - sum(map(is_final, errors)) <= len(nodes) // 2:
         error = as_final(error)

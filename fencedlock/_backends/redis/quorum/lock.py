@@ -46,7 +46,7 @@ from fencedlock._backends.redis.quorum.votes import (
     key_of,
 )
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.failures import with_reason
+from fencedlock._core.failures import timed_out, with_reason
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
     RELEASED,
@@ -266,6 +266,8 @@ class QuorumLock:
                 retry_at = ballot.doubtful_until(round_at) or self._plan_retry(
                     claim, standing, results, now
                 )
+            if reason and now >= give_up_at:
+                raise timed_out(reason)
             if join:
                 position = ballot.position()
                 return Waiting(asked_at, 0, retry_at, ballot.holder_id, reason, position=position)

@@ -1,0 +1,255 @@
+"""Notices that this process has stalled, so that a timeout is not blamed on the lock server.
+
+A *stall* is a time in which the library's code could not run when it should have. There are three
+kinds of evidence, and none of them costs a successful call anything:
+
+- The heartbeat has woken much too late, so the whole process was paused.
+- The heartbeat keeps waking a little late, or the process uses a whole CPU core. It is overloaded.
+- A caller has noticed its own timeout late. That also happens if only its event loop is blocked.
+
+See decision 52.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import time
+from typing import NamedTuple
+
+from fencedlock._core.failures import has_reason, with_reason
+from fencedlock._core.messages import counted
+from fencedlock._core.retries import STALL_SECONDS
+from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import FencedLockError
+
+RECOVERY_SECONDS = 2.0
+"""For how long a stall can still make requests time out, because all callers reconnect at once."""
+
+SAMPLE_SECONDS = 1.0
+"""The shortest time over which the load is measured, except in a new client."""
+
+FULL_LOAD_CORES = 0.7
+"""The load of a process whose Python code runs all the time, on a host that also has other work."""
+
+FULL_LOAD_LAG_SECONDS = 0.02
+"""The lag of an overloaded process, which may get much less than a core from its host."""
+
+LAG_SAMPLES = 5
+"""How many of the heartbeat's latest sleeps determine the lag."""
+
+TURNS_PER_REQUEST = 10
+"""Roughly how often a request has to wait for the GIL."""
+
+
+class Attempt(NamedTuple):
+    """The local times of a request that has failed."""
+
+    asked_at: float
+    timeout_seconds: float
+    ended_at: float
+
+    @property
+    def due_at(self) -> float:
+        """When the request should have ended at the latest."""
+        return self.asked_at + self.timeout_seconds
+
+
+class _Sample(NamedTuple):
+    at: float
+    cpu_seconds: float
+
+
+def _sample() -> _Sample:
+    return _Sample(now_seconds(), time.process_time())
+
+
+class Load(NamedTuple):
+    """How busy this process has been lately."""
+
+    cores: float
+    threads: int
+    lag_seconds: float = 0.0
+    """How long a thread that is ready has to wait for the GIL or for the CPU."""
+
+    @property
+    def is_full(self) -> bool:
+        """True if the threads or tasks of the process have to wait for their turn."""
+        return self.cores >= FULL_LOAD_CORES or self.lag_seconds >= FULL_LOAD_LAG_SECONDS
+
+    def can_delay_by(self, seconds: float) -> bool:
+        """Return True if the load is enough to delay a request for so long."""
+        turn_seconds = max(self.threads * sys.getswitchinterval(), self.lag_seconds)
+        return self.is_full and TURNS_PER_REQUEST * turn_seconds >= seconds
+
+    def as_overload(self) -> str:
+        """Describe the load as the cause of a delay."""
+        return f"this process seems to be overloaded ({self})"
+
+    def __str__(self) -> str:
+        text = f"it has {counted(self.threads, 'thread')} and uses {self.cores:.0%} of a CPU core"
+        if self.lag_seconds >= FULL_LOAD_LAG_SECONDS:
+            text += f", and a thread waits {self.lag_seconds * 1000:.0f} ms for its turn"
+        return text
+
+
+class Pause(NamedTuple):
+    """A time in which the heartbeat thread should have run, but did not."""
+
+    seconds: float
+    ended_at: float
+    load: Load
+
+    def seconds_after(self, at: float) -> float:
+        """Return how much of the pause came after this time."""
+        return min(self.seconds, self.ended_at - at)
+
+    def __str__(self) -> str:
+        length = f"for at least {math.floor(self.seconds)} s"
+        if self.load.can_delay_by(self.seconds):
+            return (
+                f"this process was paused or overloaded {length} ({self.load}). "
+                "Likely causes: too many threads that compute, a garbage collection, or C code "
+                "that held the GIL"
+            )
+        return (
+            f"this process was paused {length}. Likely causes: a garbage collection, C code that "
+            "held the GIL, SIGSTOP, or a suspended or overloaded host"
+        )
+
+
+class _LateCaller(NamedTuple):
+    seconds: float
+    woke_at: float
+
+    def __str__(self) -> str:
+        return (
+            f"a call has woken {self.seconds:.1f} s late, which happens if this "
+            "process was paused or overloaded, or its event loop was blocked"
+        )
+
+
+class Stalls:
+    """What one client has observed about stalls of its process.
+
+    Only the heartbeat changes ``_due_at``, ``_lags`` and ``_pause``. Any thread may replace the
+    other fields. There is no mutex, because each change is one assignment of an immutable value.
+    """
+
+    def __init__(self) -> None:
+        self._due_at = math.inf
+        """When the sleeping heartbeat should wake. Infinite while it works or has no plan."""
+        self._lags = (0.0,) * LAG_SAMPLES
+        """By how many seconds the heartbeat's latest sleeps have ended too late."""
+        self._pause: Pause | None = None
+        self._late_caller = _LateCaller(0.0, -math.inf)
+        self._older_sample = _sample()
+        self._newer_sample = self._older_sample
+
+    # --- observing
+
+    def heartbeat_sleeps(self, seconds: float) -> None:
+        """Record that the heartbeat is about to sleep for at most this long."""
+        self._due_at = now_seconds() + seconds
+
+    def heartbeat_woke(self) -> Pause | None:
+        """Record the end of that sleep, and return the pause if it has ended much too late."""
+        pause = self._unrecorded_pause()
+        if pause is not None:
+            self._pause = pause  # first, because readers take the fields in the opposite order
+        lag_seconds = now_seconds() - self._due_at
+        if lag_seconds >= 0:  # Otherwise another thread has woken the heartbeat.
+            self._lags = (*self._lags[1:], lag_seconds)
+        self._due_at = math.inf
+        self._take_sample()
+        return pause
+
+    def caller_woke(self, due_at: float, now: float) -> bool:
+        """Record the end of a wait that was to end by ``due_at``. Return True if it was late."""
+        is_late = now - due_at > STALL_SECONDS
+        if is_late:
+            self._late_caller = _LateCaller(now - due_at, now)
+        return is_late
+
+    def _unrecorded_pause(self) -> Pause | None:
+        now = now_seconds()
+        seconds = now - self._due_at
+        return Pause(seconds, now, self.load()) if seconds > STALL_SECONDS else None
+
+    def _take_sample(self) -> None:
+        newer = self._newer_sample
+        if now_seconds() - newer.at >= SAMPLE_SECONDS:
+            self._older_sample = newer
+            self._newer_sample = _sample()
+
+    # --- what was observed
+
+    def load(self) -> Load:
+        """Return the load in the last few seconds, or for as long as the client has been idle."""
+        self._take_sample()
+        first = self._older_sample
+        last = _sample()
+        cores = (last.cpu_seconds - first.cpu_seconds) / max(last.at - first.at, SAMPLE_SECONDS)
+        lag_seconds = sorted(self._lags)[-2]  # A single delay is no overload.
+        return Load(cores, threading.active_count(), lag_seconds)
+
+    def pause_after(self, at: float, least_seconds: float = 0.0) -> Pause | None:
+        """Return the latest pause, if at least so many seconds of it came after this time."""
+        pause = self._unrecorded_pause() or self._pause  # A caller may wake before the heartbeat.
+        return pause if pause and pause.seconds_after(at) >= least_seconds else None
+
+    def _pause_in(self, attempt: Attempt) -> Pause | None:
+        return self.pause_after(attempt.asked_at, attempt.timeout_seconds / 2)
+
+    def has_hit(self, attempt: Attempt) -> bool:
+        """Return True if the caller stood still during a request, which deserves another try."""
+        return (
+            self.caller_woke(attempt.due_at, attempt.ended_at)
+            or self._pause_in(attempt) is not None
+        )
+
+    # --- explaining
+
+    def explain(self, error: FencedLockError, attempt: Attempt, *, server_responds: bool) -> None:
+        """Put a stall into the message of a request's timeout, if it may be the cause.
+
+        The backend's message stays if the server may be at fault as well. Otherwise the error gets
+        the reason ``stall``.
+        """
+        if not has_reason(error, "timeout"):
+            return
+        self.caller_woke(attempt.due_at, attempt.ended_at)
+        if cause := self._cause_of(attempt, server_responds=server_responds):
+            error.args = (f"a request timed out, {cause}",)
+            with_reason(error, "stall")
+        elif suspicion := self._suspicion_about(attempt):
+            error.args = (f"{error}. The cause may also lie in the client: {suspicion}",)
+            with_reason(error, "timeout or stall")
+
+    def _cause_of(self, attempt: Attempt, *, server_responds: bool) -> str:
+        if pause := self._pause_in(attempt):
+            return f"because {pause}"
+        if server_responds and (load := self.load()).is_full:
+            return f"although the lock server is responding: {load.as_overload()}"
+        return ""
+
+    def _suspicion_about(self, attempt: Attempt) -> str:
+        since = attempt.asked_at - RECOVERY_SECONDS
+        if pause := self.pause_after(since):
+            return str(pause)
+        if (load := self.load()).can_delay_by(attempt.timeout_seconds):
+            return load.as_overload()
+        return self._late_caller_after(since)
+
+    def during_wait(self, timeout_seconds: float) -> str:
+        """Describe a stall that has taken up much of a wait that has just timed out, or its end."""
+        if not timeout_seconds:
+            return ""
+        just_now = now_seconds() - STALL_SECONDS
+        pause = self.pause_after(just_now - timeout_seconds, timeout_seconds / 2)
+        return str(pause or self._late_caller_after(just_now))
+
+    def _late_caller_after(self, at: float) -> str:
+        caller = self._late_caller
+        return str(caller) if caller.woke_at >= at else ""

@@ -1,0 +1,186 @@
+"""Errors tell a pause or an overload of the process from a failure of the server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock import AcquireTimeoutError, BackendUnavailableError, LockLostError
+from fencedlock._core.failures import timed_out
+from fencedlock._core.retries import STALL_SECONDS
+from fencedlock._platform.clock import now_seconds
+from fencedlock._runtime.stalls import Attempt, Load, Stalls
+from tests.runtime.stalling_process import TIMEOUT_SECONDS
+from tests.support.any_server import any_kind_of, for_release, restart_empty
+from tests.support.fixture_types import Connect, NewServer
+from tests.support.programs import Program
+from tests.support.servers import LockServer
+from tests.support.waiting import eventually
+
+FAMILIES = ["redis", "etcd", "postgresql"]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGSTOP")
+class TestPauseDuringRequests:
+    @pytest.fixture(params=[*FAMILIES, *for_release("quorum")])
+    def server(
+        self, request: pytest.FixtureRequest, own_server: Callable[..., LockServer]
+    ) -> LockServer:
+        return own_server(
+            any_kind_of(request.param) if request.param in FAMILIES else request.param
+        )
+
+    @pytest.fixture
+    def paused(self, server: LockServer, tmp_path: Path) -> Iterator[Program]:
+        """A process that has stood still beyond its timeouts, with requests at a frozen server."""
+        program = Program(
+            sys.executable, "-m", "tests.runtime.stalling_process", server.url, folder=tmp_path
+        )
+        try:
+            program.expect("ready")
+            server.freeze()
+            program.tell("go")
+            os.waitpid(program.process.pid, os.WUNTRACED)
+            time.sleep(TIMEOUT_SECONDS + 1.2 * STALL_SECONDS)  # This is the pause.
+            yield program
+        finally:
+            program.kill()
+
+    def test_no_call_fails_if_the_server_works(self, paused: Program, server: LockServer) -> None:
+        server.thaw()
+        paused.process.send_signal(signal.SIGCONT)
+        assert set(json.loads(paused.hear())) == {""}
+
+    def test_the_errors_name_both_causes_if_the_server_stays_silent(self, paused: Program) -> None:
+        paused.process.send_signal(signal.SIGCONT)
+        errors = json.loads(paused.hear())
+        assert errors
+        for error in errors:
+            assert "may also lie in the client" in error
+            assert "this process was paused" in error
+            assert "max_connections" not in error
+
+
+def test_a_timeout_names_a_blocked_event_loop(client: fencedlock.Client, name: str) -> None:
+    async def wait() -> None:
+        async with fencedlock.asyncio.FairLock(name, client=client).within(1):
+            pass
+
+    async def main() -> None:
+        async with fencedlock.asyncio.Lock(name, client=client):
+            waiter = asyncio.create_task(wait())
+            claims = client._state.registered_claims
+            await asyncio.to_thread(eventually, lambda: any(each.has_queued for each in claims()))
+            time.sleep(1 + 1.2 * STALL_SECONDS)  # noqa: ASYNC251 - this blocks the loop
+            await waiter
+
+    with pytest.raises(AcquireTimeoutError, match=r"held by .* its event loop was blocked"):
+        asyncio.run(main())
+
+
+class TestExplanation:
+    @staticmethod
+    def explained(stalls: Stalls, error: BackendUnavailableError, *, server_responds: bool) -> str:
+        now = now_seconds()
+        stalls.explain(error, Attempt(now - 3, 3, now), server_responds=server_responds)
+        return str(error)
+
+    @pytest.mark.parametrize(
+        ("load", "server_responds", "blames_server", "blames_process"),
+        [
+            (Load(0.1, 200), True, True, False),
+            (Load(0.1, 200), False, True, False),
+            (Load(1.0, 3), False, True, False),
+            (Load(1.0, 200), False, True, True),
+            (Load(1.0, 200), True, False, True),
+            (Load(1.0, 3), True, False, True),
+            (Load(0.2, 200, lag_seconds=0.1), True, False, True),
+        ],
+    )
+    def test_an_overload_is_named_only_if_it_can_explain_the_timeout(
+        self,
+        load: Load,
+        server_responds: bool,
+        blames_server: bool,
+        blames_process: bool,
+        monkeypatch: pytest.MonkeyPatch,
+    ) -> None:
+        stalls = Stalls()
+        monkeypatch.setattr(stalls, "load", lambda: load)
+        text = self.explained(stalls, timed_out("no response"), server_responds=server_responds)
+        assert ("no response" in text, "overloaded" in text) == (blames_server, blames_process)
+
+    def test_a_pause_explains_a_timeout_but_no_other_error(self) -> None:
+        stalls = Stalls()
+        stalls.heartbeat_sleeps(-3)
+        text = self.explained(stalls, timed_out("no response"), server_responds=False)
+        assert text.startswith("a request timed out, because this process was paused for")
+        refused = BackendUnavailableError("refused")
+        assert self.explained(stalls, refused, server_responds=False) == "refused"
+
+    def test_it_takes_more_than_one_late_heartbeat_to_show_an_overload(self) -> None:
+        stalls = Stalls()
+        for is_overloaded in (False, True):
+            stalls.heartbeat_sleeps(-0.1)
+            stalls.heartbeat_woke()
+            assert (stalls.load().lag_seconds >= 0.1) is is_overloaded
+
+    def test_the_load_is_the_share_of_the_time_that_the_process_has_computed(self) -> None:
+        began_at = now_seconds()
+        stalls = Stalls()
+        cpu_seconds = time.process_time()
+        while time.process_time() < cpu_seconds + 0.2:
+            pass
+        cores = stalls.load().cores
+        assert 0.19 / max(1, now_seconds() - began_at) <= cores
+        assert cores <= time.process_time() - cpu_seconds + 0.1
+
+
+@contextmanager
+def losing(lock: fencedlock.RLock, cause: str, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Hold the lock until it is lost. The error and the log must both give this cause."""
+    lock.acquire()
+    yield
+    assert lock.lost.wait(60)
+    with pytest.raises(LockLostError, match=cause) as caught:
+        lock.release()
+    (logged,) = eventually(lambda: [each for each in caplog.messages if "was lost: " in each])
+    assert logged.partition("was lost: ")[2] in str(caught.value)
+
+
+def test_a_loss_in_an_outage_quotes_the_error_of_the_renewal(
+    new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = new_server()
+    lock = fencedlock.RLock("job", ttl=3, client=connect(server.url))
+    with losing(lock, r"could be renewed; a renewal failed: .*127\.0\.0\.1", caplog):
+        server.kill()
+
+
+def test_a_loss_by_force_is_not_blamed_on_the_server(
+    new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = new_server()
+    lock = fencedlock.RLock("job", ttl=6, client=connect(server.url))
+    with losing(lock, "most likely somebody has used 'fencedlock break'", caplog):
+        connect(server.url).force_release("job")
+
+
+def test_a_loss_in_an_empty_restart_is_blamed_on_the_server(
+    new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = new_server()
+    lock = fencedlock.RLock("job", ttl=120, client=connect(server.url))
+    with losing(lock, "Most likely the server has lost the lock in a restart", caplog):
+        restart_empty(server)
