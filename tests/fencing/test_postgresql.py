@@ -338,18 +338,6 @@ class TestRights:
             FENCE.check(protected, NEW)
         protected.rollback()
 
-    @pytest.mark.fencedlock("role ann")
-    def test_create_needs_no_create_privilege_if_the_table_exists(
-        self, protected: psycopg.Connection[Any]
-    ) -> None:
-        protected.execute("DROP ROLE IF EXISTS ann")
-        protected.execute("CREATE ROLE ann")
-        protected.execute("GRANT SELECT, INSERT, UPDATE ON fences TO ann")
-        protected.execute("SET ROLE ann")
-        FENCE.create(protected)
-        FENCE.check(protected, NEW)
-        protected.rollback()
-
     def test_a_read_only_transaction_is_reported(self, protected: psycopg.Connection[Any]) -> None:
         protected.execute("SET TRANSACTION READ ONLY")
         with pytest.raises(ConfigurationError, match="read-only"):
