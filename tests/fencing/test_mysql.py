@@ -10,9 +10,10 @@ import pymysql
 import pymysql.cursors
 import pytest
 
+import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.mysql import MySQLFence
-from tests.fencing.stores import Database
+from tests.fencing.stores import ADD, Database, Store
 
 OLD, NEW = FencingToken("accounts/é", 5), FencingToken("accounts/é", 6)
 FENCE = MySQLFence()
@@ -101,3 +102,19 @@ def test_concurrent_first_checks_of_a_resource_do_not_deadlock(connect: Callable
     for thread in threads:
         thread.join()
     assert not failed
+
+
+@pytest.mark.parametrize("raw", [False, True])
+def test_mysql_connector_in_autocommit_mode_forgets_the_check_of_a_released_lock(
+    raw: bool, open_store: Callable[..., Store], name: str
+) -> None:
+    database = open_store("mysql-connector").database
+    store = open_store("mysql-connector", {**database, "autocommit": True, "raw": raw})
+    with fencedlock.connect("memory://") as client, fencedlock.RLock(name, client=client) as token:
+        store.run("BEGIN")
+        store.check(token)
+        store.run("ROLLBACK")
+    store.run("BEGIN")
+    store.run(ADD)
+    store.commit()
+    assert store.read() == 1

@@ -58,7 +58,9 @@ class MySQLConnectorDriver(PyMySQLDriver):
         return bool(self.connection.in_transaction)
 
     def is_autocommit(self) -> bool:
-        return bool(self.connection.autocommit)
+        # The connection's property sends the same query, but is always False with raw=True.
+        (setting,) = self.execute("SELECT @@session.autocommit", None, Gives.ROW)
+        return bool(int(setting))
 
     def cursor(self) -> Any:
         return self.connection.cursor(buffered=True, raw=False, dictionary=False)
