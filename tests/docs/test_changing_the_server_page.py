@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sqlite3
+import subprocess
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import psycopg
@@ -21,6 +25,7 @@ from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from fencedlock.fencing.sqlite import SQLiteFence
 from tests.docs.pages import DOCS, named_block
+from tests.fencing.stores import django_alias
 from tests.support.databases import DatabaseServer
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.waiting import eventually
@@ -29,6 +34,43 @@ PAGE = DOCS / "deployment" / "changing-the-server.rst"
 WRITERS = 3
 CLOCK_TOKEN = FencingToken("orders/0", 1795217931444040)
 REVISION_TOKEN = FencingToken("orders/0", 2)
+
+DJANGO_MOVE = """
+import django, pytest
+from django.core.management import call_command
+from django.db import DatabaseError, connection, transaction
+from fencedlock import FencingToken
+from fencedlock.fencing.django import DjangoFence
+
+@transaction.atomic
+def check(table, lock):
+    DjangoFence(table).check("default", FencingToken(lock, 1795217931444040))
+
+django.setup()
+call_command("migrate", "fencedlock")
+check("fences", "with a row")
+call_command("dumpdata", output="before.json")
+call_command("migrate")
+
+call_command("makemigrations", check=True)
+call_command("dumpdata", output="after.json")
+serialized = connection.creation.serialize_db_to_string()  # as for serialized_rollback
+call_command("flush", interactive=False)
+connection.creation.deserialize_db_from_string(serialized)
+call_command("loaddata", "after.json")
+call_command("loaddata", "before.json", exclude=["fencedlock"])
+call_command("prune_fences", "--table=fences_2", "--older-than-days=1")
+
+DjangoFence().create()  # as an old worker does when it restarts
+for lock in ["with a row", "without a row"]:
+    check("fences_2", lock)
+    with pytest.raises(DatabaseError, match="retired_token"):
+        check("fences", lock)
+if connection.vendor == "mysql":
+    connection.cursor().execute("SET sql_mode = ''")  # A missing value is then no error.
+    with pytest.raises(DatabaseError, match="(?i)constraint"):
+        check("fences", "with a row")
+"""
 
 pytestmark = pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here")
 
@@ -219,6 +261,49 @@ def test_the_statement_retires_a_table_on_mariadb(
         fence.create(db)
         with pytest.raises(ConfigurationError, match="columns"):
             fence.check(db, CLOCK_TOKEN)
+
+
+@pytest.mark.parametrize(
+    "kind", ["sqlite", "postgresql", pytest.param("mysql", marks=pytest.mark.slow)]
+)
+def test_django_commands_work_after_the_move_and_old_workers_are_refused(
+    kind: str, database_server: Callable[[str], DatabaseServer], tmp_path: Path
+) -> None:
+    from django.db import connections
+
+    file = {"path": str(tmp_path / "shop.db")}
+    alias = django_alias(kind, file if kind == "sqlite" else database_server(kind).new_database())
+    (tmp_path / "settings.py").write_text(
+        "INSTALLED_APPS = ['fencedlock.fencing.django', 'shop']\n"
+        f"DATABASES = {{'default': {connections.settings[alias]}}}\n"
+    )
+    migrations = tmp_path / "shop" / "migrations"
+    migrations.mkdir(parents=True)
+    (migrations / "__init__.py").touch()
+    (migrations / "0001_move.py").write_text(named_block(PAGE, "move-django"))
+    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}
+    subprocess.run([sys.executable, "-c", DJANGO_MOVE], cwd=tmp_path, env=environment, check=True)
+
+
+def test_alembic_does_not_drop_the_retired_table(database: str) -> None:
+    from alembic.autogenerate import compare_metadata
+    from alembic.migration import MigrationContext
+    from sqlalchemy import MetaData, NullPool, create_engine
+
+    from fencedlock.fencing.sqlalchemy import SQLAlchemyFence
+
+    names: dict[str, Any] = {}
+    exec(named_block(PAGE, "move-alembic"), names)
+    metadata = MetaData()
+    SQLAlchemyFence("fences_2", metadata=metadata)
+    switch(database)
+    engine = create_engine(
+        "postgresql+psycopg://", creator=lambda: psycopg.connect(database), poolclass=NullPool
+    )
+    with engine.connect() as db:
+        metadata.reflect(db, only=["orders"])
+        context = MigrationContext.configure(db, opts={"include_name": names["include_name"]})
+        assert compare_metadata(context, metadata) == []
 
 
 def test_a_renamed_token_column_accepts_only_the_new_version(db: Any) -> None:
