@@ -139,8 +139,8 @@ def assert_was_released(url: str, connect: Connect, name: str) -> None:
         assert not lock.abandoned
 
 
-def test_the_cron_job_skips_a_second_run_and_releases_on_sigterm(
-    start: Start, container: list[str], tmp_path: Path, url: str, connect: Connect
+def test_the_cron_job_skips_a_second_run_also_after_the_first_has_ended(
+    start: Start, container: list[str], tmp_path: Path
 ) -> None:
     command = [*container, *command_of(tmp_path / "cronjob.yaml")]
     job = start(*command)
@@ -149,7 +149,11 @@ def test_the_cron_job_skips_a_second_run_and_releases_on_sigterm(
     second.end()
     assert second.hear() == ""
     assert terminate(job, container) == TERMINATED
-    assert_was_released(url, connect, "nightly-report")
+    late = start(*command)
+    assert late.hear() == ""
+    late.end()
+    # A retry would be skipped in the same way, and would turn the failed Job into a success.
+    assert "backoffLimit: 0" in (tmp_path / "cronjob.yaml").read_text("utf-8")
 
 
 def test_an_interruptible_job_exits_and_releases_on_sigterm(
