@@ -63,6 +63,7 @@ class FencedLockError(Exception):
     _is_final = False
     _reason: str | None = None
     _asked_at: float | None = None
+    _due_at = 0.0
 
     def __init__(
         self,

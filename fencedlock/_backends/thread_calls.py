@@ -18,7 +18,13 @@ from typing import Any, TypeVar
 
 from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
-from fencedlock._core.failures import is_final, record_attempt, timed_out
+from fencedlock._core.failures import (
+    deadline_of,
+    is_final,
+    record_attempt,
+    record_deadline,
+    timed_out,
+)
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
 from fencedlock._core.retries import GRACE_SECONDS, MIN_REQUEST_SECONDS, STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
@@ -67,15 +73,16 @@ class _Lane:
         Otherwise a long wait only means that the server is serving many tasks in turn.
         """
         if self._failed_at > max(since, self.responded_at):
-            raise _not_sent()
+            raise _not_sent(now_seconds())
 
 
-def _not_sent() -> BackendUnavailableError:
+def _not_sent(due_at: float) -> BackendUnavailableError:
     error = timed_out(
         "the request was not sent, because the lock server did not respond to earlier requests "
         "in time"
     )
     record_attempt(error, sent=False)
+    record_deadline(error, due_at)
     return error
 
 
@@ -221,10 +228,11 @@ class ThreadCalls:
             try:
                 return send(seconds)
             except BackendUnavailableError as error:
+                record_deadline(error, sent_at + seconds)
                 responded_at = self._backend.responded_at(self._backend.server_of(claim.bound))
                 is_only_slow = responded_at > (sent_at + now_seconds()) / 2
                 if not (is_final(error) or is_only_slow):  # The other tasks would pause and retry.
-                    lane.record_failure(sent_at + seconds)
+                    lane.record_failure(deadline_of(error))
                 raise
 
         request = self._submit(send_in_time, threads=lane.request_threads)
@@ -239,7 +247,7 @@ class ThreadCalls:
                     seconds = claim.give_up_at + GRACE_SECONDS - now_seconds()
                     await asyncio.wait((response,), timeout=seconds)
                 if request.cancel():  # Other callers still occupy every thread.
-                    raise _not_sent()
+                    raise _not_sent(claim.give_up_at)
             return await response
         finally:
             if not response.get_loop().is_closed():  # The task may be getting garbage-collected.
@@ -265,8 +273,8 @@ class ThreadCalls:
                 lane.raise_if_unresponsive(asked_at)  # The heartbeat takes over.
             try:
                 response = hold.bound.release(hold, timeout_seconds)
-            except BackendUnavailableError:
-                lane.record_failure(sent_at + timeout_seconds)
+            except BackendUnavailableError as error:
+                lane.record_failure(max(deadline_of(error), sent_at + timeout_seconds))
                 raise
             lane.record_response()
             return response

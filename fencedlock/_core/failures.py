@@ -134,6 +134,16 @@ def backdate(error: BackendUnavailableError, failing_since: float) -> None:
         error._asked_at = min(error._asked_at, failing_since)
 
 
+def record_deadline(error: FencedLockError, at: float) -> None:
+    """Record until when a request was allowed to last, if a wait in a queue has postponed that."""
+    error._due_at = max(error._due_at, at)
+
+
+def deadline_of(error: FencedLockError) -> float:
+    """Return the time from :func:`record_deadline`, or 0."""
+    return error._due_at
+
+
 def as_final(error: _Error) -> _Error:
     """Record that a first connection has failed other than by a timeout. Return the error."""
     error._is_final = True

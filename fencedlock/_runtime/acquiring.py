@@ -68,7 +68,7 @@ LISTENING_SECONDS = 1.0
 After that it goes on without notifications, and polls the server more often.
 """
 
-AFTER_STALL_SECONDS = 1.0
+AFTER_STALL_SECONDS = 2.0
 """The time for the repeat of a request whose caller stood still. It may need a new connection."""
 
 POLL_SECONDS_PER_CLAIM = 0.01
@@ -301,8 +301,8 @@ class Acquisition(ABC):
         then 2 s and so on, but no request starts later than ``GRACE_SECONDS`` after the caller's
         timeout. See decision 42.
 
-        If the caller stood still during a request, the failure says nothing about the server. All
-        this then starts again, once, and with at least ``AFTER_STALL_SECONDS``.
+        If the caller stood still during a request, the failure says nothing about the server. The
+        first time, the request is repeated, and the server gets at least ``AFTER_STALL_SECONDS``.
 
         Raises:
             BackendUnavailableError: The server has not responded in that time.
@@ -336,10 +336,12 @@ class Acquisition(ABC):
                 attempt = Attempt(asked_at, seconds, now_seconds())
                 may_retry = isinstance(error, BackendUnavailableError) and not is_final(error)
                 is_first_failure = may_retry and retries is None
-                if is_first_failure and not has_stalled and state.stalls.has_hit(attempt):
+                if is_first_failure and not has_stalled and state.stalls.has_hit(error, attempt):
                     has_stalled = True
-                    deadline = max(deadline, attempt.ended_at + AFTER_STALL_SECONDS)
-                    give_up_at = min(deadline, attempt.ended_at + outage_seconds)
+                    seconds_left = give_up_at - attempt.ended_at if claim.blocking else 0.0
+                    outage_seconds = max(seconds_left, AFTER_STALL_SECONDS)
+                    give_up_at = attempt.ended_at + outage_seconds
+                    deadline = max(deadline, give_up_at)
                 elif is_first_failure and self._was_only_slow(claim, attempt, until, deadline):
                     restarts += 1
                     outage_seconds = MIN_REQUEST_SECONDS * 2**restarts

@@ -207,6 +207,8 @@ def read_response(
 ) -> None:
     """Record the response to a release, and report the loss of the lock if it shows one."""
     if not confirms_release(response, is_repeated=hold.releases_sent > 1):
+        if isinstance(response, NotOurs) and response.replayed:
+            hold.had_trouble("a request to release the lock failed")
         report_lost(state, hold, LeaseEvent.RELEASE_REFUSED, reason)
     hold.settle()
 

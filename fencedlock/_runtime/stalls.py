@@ -16,9 +16,10 @@ import math
 import sys
 import threading
 import time
+from enum import Enum, auto
 from typing import NamedTuple
 
-from fencedlock._core.failures import has_reason, with_reason
+from fencedlock._core.failures import deadline_of, has_reason, with_reason
 from fencedlock._core.messages import counted
 from fencedlock._core.retries import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
@@ -42,6 +43,14 @@ LAG_SAMPLES = 5
 TURNS_PER_REQUEST = 10
 """Roughly how often a request has to wait for the GIL."""
 
+SUSPICION = ". The cause may also lie in the client: "
+"""Separates a backend's message from a stall that is another possible cause."""
+
+CAUSES_OF_PAUSES = (
+    "Likely causes: a garbage collection, C code that held the GIL, SIGSTOP, or a suspended or "
+    "overloaded host"
+)
+
 
 class Attempt(NamedTuple):
     """The local times of a request that has failed."""
@@ -50,10 +59,14 @@ class Attempt(NamedTuple):
     timeout_seconds: float
     ended_at: float
 
-    @property
-    def due_at(self) -> float:
-        """When the request should have ended at the latest."""
-        return self.asked_at + self.timeout_seconds
+
+class Server(Enum):
+    """What the client's other requests say about the server."""
+
+    RESPONDING = auto()
+    UNKNOWN = auto()
+    DOWN = auto()
+    """It has not responded since a request failed that no stall explains."""
 
 
 class _Sample(NamedTuple):
@@ -113,10 +126,7 @@ class Pause(NamedTuple):
                 "Likely causes: too many threads that compute, a garbage collection, or C code "
                 "that held the GIL"
             )
-        return (
-            f"this process was paused {length}. Likely causes: a garbage collection, C code that "
-            "held the GIL, SIGSTOP, or a suspended or overloaded host"
-        )
+        return f"this process was paused {length}. {CAUSES_OF_PAUSES}"
 
 
 class _LateCaller(NamedTuple):
@@ -194,24 +204,25 @@ class Stalls:
         lag_seconds = sorted(self._lags)[-2]  # A single delay is no overload.
         return Load(cores, threading.active_count(), lag_seconds)
 
-    def pause_after(self, at: float, least_seconds: float = 0.0) -> Pause | None:
+    def _pause_after(self, at: float, least_seconds: float = 0.0) -> Pause | None:
         """Return the latest pause, if at least so many seconds of it came after this time."""
         pause = self._unrecorded_pause() or self._pause  # A caller may wake before the heartbeat.
         return pause if pause and pause.seconds_after(at) >= least_seconds else None
 
     def _pause_in(self, attempt: Attempt) -> Pause | None:
-        return self.pause_after(attempt.asked_at, attempt.timeout_seconds / 2)
+        return self._pause_after(attempt.asked_at, attempt.timeout_seconds / 2)
 
-    def has_hit(self, attempt: Attempt) -> bool:
+    def _ended_late(self, error: FencedLockError, attempt: Attempt) -> bool:
+        due_at = max(attempt.asked_at + attempt.timeout_seconds, deadline_of(error))
+        return self.caller_woke(due_at, attempt.ended_at)
+
+    def has_hit(self, error: FencedLockError, attempt: Attempt) -> bool:
         """Return True if the caller stood still during a request, which deserves another try."""
-        return (
-            self.caller_woke(attempt.due_at, attempt.ended_at)
-            or self._pause_in(attempt) is not None
-        )
+        return self._ended_late(error, attempt) or self._pause_in(attempt) is not None
 
     # --- explaining
 
-    def explain(self, error: FencedLockError, attempt: Attempt, *, server_responds: bool) -> None:
+    def explain(self, error: FencedLockError, attempt: Attempt, server: Server) -> None:
         """Put a stall into the message of a request's timeout, if it may be the cause.
 
         The backend's message stays if the server may be at fault as well. Otherwise the error gets
@@ -219,26 +230,29 @@ class Stalls:
         """
         if not has_reason(error, "timeout"):
             return
-        self.caller_woke(attempt.due_at, attempt.ended_at)
-        if cause := self._cause_of(attempt, server_responds=server_responds):
+        self._ended_late(error, attempt)
+        if cause := self._cause_of(attempt, server):
             error.args = (f"a request timed out, {cause}",)
             with_reason(error, "stall")
         elif suspicion := self._suspicion_about(attempt):
-            error.args = (f"{error}. The cause may also lie in the client: {suspicion}",)
+            error.args = (f"{error}{SUSPICION}{suspicion}",)
             with_reason(error, "timeout or stall")
 
-    def _cause_of(self, attempt: Attempt, *, server_responds: bool) -> str:
-        if pause := self._pause_in(attempt):
+    def _cause_of(self, attempt: Attempt, server: Server) -> str:
+        if server is not Server.DOWN and (pause := self._pause_in(attempt)):
             return f"because {pause}"
-        if server_responds and (load := self.load()).is_full:
+        if server is Server.RESPONDING and (load := self.load()).is_full:
             return f"although the lock server is responding: {load.as_overload()}"
         return ""
 
     def _suspicion_about(self, attempt: Attempt) -> str:
-        since = attempt.asked_at - RECOVERY_SECONDS
-        if pause := self.pause_after(since):
+        return self.describe(attempt.asked_at - RECOVERY_SECONDS, attempt.timeout_seconds)
+
+    def describe(self, since: float, delay_seconds: float) -> str:
+        """Describe a stall after this time, or a load that can cause such a delay. May be empty."""
+        if pause := self._pause_after(since):
             return str(pause)
-        if (load := self.load()).can_delay_by(attempt.timeout_seconds):
+        if (load := self.load()).can_delay_by(delay_seconds):
             return load.as_overload()
         return self._late_caller_after(since)
 
@@ -247,7 +261,7 @@ class Stalls:
         if not timeout_seconds:
             return ""
         just_now = now_seconds() - STALL_SECONDS
-        pause = self.pause_after(just_now - timeout_seconds, timeout_seconds / 2)
+        pause = self._pause_after(just_now - timeout_seconds, timeout_seconds / 2)
         return str(pause or self._late_caller_after(just_now))
 
     def _late_caller_after(self, at: float) -> str:

@@ -17,10 +17,10 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import AcquireTimeoutError, BackendUnavailableError, LockLostError
-from fencedlock._core.failures import timed_out
+from fencedlock._core.failures import record_deadline, timed_out
 from fencedlock._core.retries import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.stalls import Attempt, Load, Stalls
+from fencedlock._runtime.stalls import Attempt, Load, Server, Stalls
 from tests.runtime.stalling_process import TIMEOUT_SECONDS
 from tests.support.any_server import any_kind_of, for_release, restart_empty
 from tests.support.fixture_types import Connect, NewServer
@@ -91,43 +91,58 @@ def test_a_timeout_names_a_blocked_event_loop(client: fencedlock.Client, name: s
 
 class TestExplanation:
     @staticmethod
-    def explained(stalls: Stalls, error: BackendUnavailableError, *, server_responds: bool) -> str:
+    def explained(stalls: Stalls, error: BackendUnavailableError, server: Server) -> str:
         now = now_seconds()
-        stalls.explain(error, Attempt(now - 3, 3, now), server_responds=server_responds)
+        stalls.explain(error, Attempt(now - 3, 3, now), server)
         return str(error)
 
     @pytest.mark.parametrize(
-        ("load", "server_responds", "blames_server", "blames_process"),
+        ("load", "server", "blames_server", "blames_process"),
         [
-            (Load(0.1, 200), True, True, False),
-            (Load(0.1, 200), False, True, False),
-            (Load(1.0, 3), False, True, False),
-            (Load(1.0, 200), False, True, True),
-            (Load(1.0, 200), True, False, True),
-            (Load(1.0, 3), True, False, True),
-            (Load(0.2, 200, lag_seconds=0.1), True, False, True),
+            (Load(0.1, 200), Server.RESPONDING, True, False),
+            (Load(0.1, 200), Server.UNKNOWN, True, False),
+            (Load(1.0, 3), Server.UNKNOWN, True, False),
+            (Load(1.0, 200), Server.UNKNOWN, True, True),
+            (Load(1.0, 200), Server.RESPONDING, False, True),
+            (Load(1.0, 3), Server.RESPONDING, False, True),
+            (Load(0.2, 200, lag_seconds=0.1), Server.RESPONDING, False, True),
         ],
     )
     def test_an_overload_is_named_only_if_it_can_explain_the_timeout(
         self,
         load: Load,
-        server_responds: bool,
+        server: Server,
         blames_server: bool,
         blames_process: bool,
         monkeypatch: pytest.MonkeyPatch,
     ) -> None:
         stalls = Stalls()
         monkeypatch.setattr(stalls, "load", lambda: load)
-        text = self.explained(stalls, timed_out("no response"), server_responds=server_responds)
+        text = self.explained(stalls, timed_out("no response"), server)
         assert ("no response" in text, "overloaded" in text) == (blames_server, blames_process)
 
     def test_a_pause_explains_a_timeout_but_no_other_error(self) -> None:
         stalls = Stalls()
         stalls.heartbeat_sleeps(-3)
-        text = self.explained(stalls, timed_out("no response"), server_responds=False)
+        text = self.explained(stalls, timed_out("no response"), Server.UNKNOWN)
         assert text.startswith("a request timed out, because this process was paused for")
         refused = BackendUnavailableError("refused")
-        assert self.explained(stalls, refused, server_responds=False) == "refused"
+        assert self.explained(stalls, refused, Server.UNKNOWN) == "refused"
+
+    def test_a_pause_does_not_hide_an_outage_that_began_earlier(self) -> None:
+        stalls = Stalls()
+        stalls.heartbeat_sleeps(-3)
+        text = self.explained(stalls, timed_out("no response"), Server.DOWN)
+        assert text.startswith(
+            "no response. The cause may also lie in the client: this process was"
+        )
+
+    def test_a_long_wait_in_a_queue_is_no_stall(self) -> None:
+        error = timed_out("no response")
+        attempt = Attempt(asked_at=0, timeout_seconds=1, ended_at=9)
+        assert Stalls().has_hit(error, attempt)
+        record_deadline(error, 9)
+        assert not Stalls().has_hit(error, attempt)
 
     def test_it_takes_more_than_one_late_heartbeat_to_show_an_overload(self) -> None:
         stalls = Stalls()

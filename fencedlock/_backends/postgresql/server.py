@@ -28,7 +28,13 @@ from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
 from fencedlock._core.backend import BackendSettings, Listener
-from fencedlock._core.failures import has_reason, is_final, record_attempt, was_sent
+from fencedlock._core.failures import (
+    has_reason,
+    is_final,
+    record_attempt,
+    record_deadline,
+    was_sent,
+)
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
@@ -214,6 +220,7 @@ class Server:
                 reply = self._reply_for(loan, connection, statements)
                 return reply._replace(is_replayed=True) if is_replayed else reply
             except BackendUnavailableError as error:
+                record_deadline(error, loan.until)
                 is_replayed = is_replayed or was_sent(error) or bool(loan.carriers)
                 if connection is not None and was_sent(error):
                     if not has_reason(error, "broken connection"):
