@@ -44,8 +44,8 @@ that can share a commit on PostgreSQL. The threads start only when they are need
 class _Lane:
     """The threads for one server, so that an unresponsive server does not delay the others.
 
-    The threads set ``responded_at`` and ``_failed_at``. There is no mutex, because each
-    change is one assignment.
+    The threads set ``responded_at``, ``_failed_at`` and ``_failure``. There is no mutex, because
+    each change is one assignment.
     """
 
     def __init__(self) -> None:
@@ -56,15 +56,18 @@ class _Lane:
         """The local time of the last response to a lock request or a release."""
         self._failed_at = 0.0
         """The local time at which such a request last ended without a response."""
+        self._failure = ""
+        """The error of that request."""
 
     def record_response(self) -> None:
         """Record that a lock request or a release has received its response."""
         self.responded_at = now_seconds()
 
-    def record_failure(self, due_at: float) -> None:
-        """Record that a lock request or a release with this deadline has got no response."""
+    def record_failure(self, error: BackendUnavailableError) -> None:
+        """Record that a lock request or a release has ended without a response."""
         now = now_seconds()
-        if now < due_at + STALL_SECONDS:  # Otherwise the process was paused.
+        if now < deadline_of(error) + STALL_SECONDS:  # Otherwise the process was paused.
+            self._failure = str(error)
             self._failed_at = now
 
     def raise_if_unresponsive(self, since: float) -> None:
@@ -73,17 +76,17 @@ class _Lane:
         Otherwise a long wait only means that the server is serving many tasks in turn.
         """
         if self._failed_at > max(since, self.responded_at):
-            raise _not_sent(now_seconds())
+            raise self.not_sent(now_seconds())
 
-
-def _not_sent(due_at: float) -> BackendUnavailableError:
-    error = timed_out(
-        "the request was not sent, because the lock server did not respond to earlier requests "
-        "in time"
-    )
-    record_attempt(error, sent=False)
-    record_deadline(error, due_at)
-    return error
+    def not_sent(self, due_at: float) -> BackendUnavailableError:
+        """Return the error for a request that has waited for a thread until this deadline."""
+        cause = "the lock server did not respond to earlier requests in time"
+        if self._failed_at > self.responded_at:
+            cause += f": {self._failure}"
+        error = timed_out(f"the request was not sent, because {cause}")
+        record_attempt(error, sent=False)
+        record_deadline(error, due_at)
+        return error
 
 
 class _Contenders:
@@ -232,7 +235,7 @@ class ThreadCalls:
                 responded_at = self._backend.responded_at(self._backend.server_of(claim.bound))
                 is_only_slow = responded_at > (sent_at + now_seconds()) / 2
                 if not (is_final(error) or is_only_slow):  # The other tasks would pause and retry.
-                    lane.record_failure(deadline_of(error))
+                    lane.record_failure(error)
                 raise
 
         request = self._submit(send_in_time, threads=lane.request_threads)
@@ -247,7 +250,7 @@ class ThreadCalls:
                     seconds = claim.give_up_at + GRACE_SECONDS - now_seconds()
                     await asyncio.wait((response,), timeout=seconds)
                 if request.cancel():  # Other callers still occupy every thread.
-                    raise _not_sent(claim.give_up_at)
+                    raise lane.not_sent(claim.give_up_at)
             return await response
         finally:
             if not response.get_loop().is_closed():  # The task may be getting garbage-collected.
@@ -274,7 +277,8 @@ class ThreadCalls:
             try:
                 response = hold.bound.release(hold, timeout_seconds)
             except BackendUnavailableError as error:
-                lane.record_failure(max(deadline_of(error), sent_at + timeout_seconds))
+                record_deadline(error, sent_at + timeout_seconds)
+                lane.record_failure(error)
                 raise
             lane.record_response()
             return response
