@@ -21,7 +21,7 @@ PROBE_SECONDS = 0.25
 
 NO_REPLY = "timed out; the server may be frozen or unreachable, or the address may be wrong"
 
-UNFINISHED = "timed out; the server may be unreachable, or this process may be overloaded"
+UNFINISHED = "timed out; the server may be overloaded, frozen or unreachable"
 """The reason if a caller runs out of time during a handshake that has not failed itself."""
 
 NO_HANDSHAKE = (
