@@ -201,7 +201,7 @@ class Connections:
                 return error  # Raising it here would close a healthy connection.
 
         reply, _ = self.execute(
-            packed, timeout_seconds, now_seconds(), attempts=1, exchange=exchange, urgent=urgent
+            packed, timeout_seconds, now_seconds(), exchange=exchange, script_calls=0, urgent=urgent
         )
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
@@ -256,6 +256,7 @@ class Connections:
         *,
         attempts: int = 1,
         exchange: Callable[[Wire, bytes], Any] | None = None,
+        script_calls: int = 1,  # noqa: ARG002 - for the subclass
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,
@@ -273,6 +274,8 @@ class Connections:
             attempts: How many attempts to make if the connection breaks or times out.
             exchange: A function that sends the commands on a :class:`Wire` and reads the reply. By
                 default the reply is one line, as in :meth:`Wire.ask_lines`.
+            script_calls: How many replies of one line there are. With ``min_replicas``, replicas
+                must confirm their writes. 0 means a reply of any form, which needs no confirmation.
             repack: Encodes the commands again if a connection had to be opened. That connection may
                 lead to a different server, which must receive the raised floors.
             arguments: The arguments of ``repack``.
@@ -699,13 +702,13 @@ class ConfirmedConnections(Connections):
         *,
         attempts: int = 1,
         exchange: Callable[[Wire, bytes], Any] | None = None,
+        script_calls: int = 1,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,
     ) -> tuple[Any, int]:
-        count = _script_calls(exchange)
         keeps_closed = True in [head in packed for head in self._closing]
-        if not count or (packed.startswith(self._unconfirmed) and not keeps_closed):
+        if not script_calls or (packed.startswith(self._unconfirmed) and not keeps_closed):
             return super().execute(
                 packed,
                 timeout_seconds,
@@ -728,7 +731,7 @@ class ConfirmedConnections(Connections):
             timeout_seconds,
             now,
             attempts=attempts,
-            exchange=partial(Wire.ask_lines, count=count + 1),
+            exchange=partial(Wire.ask_lines, count=script_calls + 1),
             repack=None if repack is None else pack_again,
             arguments=arguments,
             urgent=urgent,
@@ -751,14 +754,6 @@ class ConfirmedConnections(Connections):
             )
             record_attempt(error, sent=True, asked_at=asked_at)
             raise error
-
-
-def _script_calls(exchange: Callable[[Wire, bytes], object] | None) -> int:
-    """Return how many replies of one line ``exchange`` reads, or 0 if it reads any other reply."""
-    if exchange is None:
-        return 1
-    count: int = exchange.keywords.get("count", 0) if isinstance(exchange, partial) else 0
-    return count
 
 
 def _any_starts_with(lines: list[LineReply], prefixes: tuple[bytes, ...]) -> bool:

@@ -224,13 +224,10 @@ class Connections:
         self.on_switch = callbacks.on_switch
 
     def ask(self, packed: bytes, timeout_seconds: float) -> Any:
-        reply, _ = self.execute(packed, timeout_seconds, now_seconds(), exchange=self._ask)
+        reply, _ = self.execute(packed, timeout_seconds, now_seconds(), script_calls=0)
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
-
-    def _ask(self) -> None:
-        """Marks a request whose reply may have any form."""
 
     def execute(
         self,
@@ -240,6 +237,7 @@ class Connections:
         *,
         attempts: int = 1,
         exchange: Any = None,
+        script_calls: int = 1,  # noqa: ARG002 - there are no replicas
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,  # noqa: ARG002 - the simulated pool is never full
@@ -254,7 +252,7 @@ class Connections:
                 packed, by_text = with_text(packed), True
                 continue
             if outcome == OK:
-                return (replies if isinstance(exchange, partial) else replies[0]), sent + 1
+                return (replies[0] if exchange is None else replies), sent + 1
             self.on_failure()
             sent += outcome != REFUSED
             self._place = (-1, -1)

@@ -126,6 +126,7 @@ class _AskingConnections:
             now,
             attempts=attempts,
             exchange=both,
+            script_calls=2,
             urgent=urgent,
         )
         return (replies[1] if exchange is None else replies[1:]), sent
