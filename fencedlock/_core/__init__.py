@@ -1,1 +1,4 @@
-"""The rules of a lock: answers, leases, claims and holds, without I/O, threads or clocks."""
+"""The rules of a lock: responses, leases, claims and holds, without I/O.
+
+Only ``passwords.py`` starts a thread or reads the clock.
+"""

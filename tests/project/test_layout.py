@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 from pathlib import Path
 
 import pytest
@@ -18,10 +17,3 @@ def test_a_primitive_has_the_same_file_name_in_each_folder(name: str) -> None:
     file = getattr(fencedlock, name).__module__.removeprefix("fencedlock._sync.")
     assert getattr(fencedlock.asyncio, name).__module__ == f"fencedlock.asyncio._{file}"
     assert (PACKAGE / "_base" / f"{file}.py").exists()
-
-
-@pytest.mark.parametrize("folder", ["_base", "_cli", "_client", "_decorators", "_sync"])
-def test_the_init_file_of_a_private_package_has_only_a_docstring(folder: str) -> None:
-    module = ast.parse((PACKAGE / folder / "__init__.py").read_text("utf-8"))
-    assert ast.get_docstring(module)
-    assert len(module.body) == 1

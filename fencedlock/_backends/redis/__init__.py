@@ -1,1 +1,1 @@
-"""Locks on one Redis or Valkey server."""
+"""Locks on Redis or Valkey: one server, Sentinel, Cluster, or a quorum of servers."""
