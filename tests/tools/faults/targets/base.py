@@ -17,37 +17,36 @@ from tests.tools.faults.rules import Bounds
 
 
 class Target(ABC):
-    """Lock servers of one kind, that belong to one run."""
+    """The lock servers of one run, all of the same kind."""
 
     kind: str
     folder: Path
-    """What belongs to the run."""
+    """The directory for the run's files."""
     lease_seconds: float
     socket_timeout_seconds: float
     bounds: Bounds
     members: Sequence[Any]
-    """The servers' processes: each can be killed, frozen, thawed and started again with its data.
-    """
+    """The servers. Each can be killed, frozen, resumed, and restarted with its data."""
     nemeses: tuple[Nemesis, ...]
-    """All that these servers can suffer: those that any can, and more."""
+    """The nemeses that this target supports, both generic and server-specific."""
     clock: WallClock | None = None
-    """The clock of one server, if it can be set."""
+    """The adjustable wall clock of one or more servers, or None if there is no such clock."""
 
     def use_clock(self) -> None:  # noqa: B027 (most targets have nothing to do)
         """Prepare the servers, before they start, for a run that sets :attr:`clock`."""
 
     def use_ample_lease(self, lease_seconds: float, socket_timeout_seconds: float) -> None:
-        """Replace the short lease by one that neither a slow link nor a busy machine can use up."""
+        """Use a lease so long that neither a slow link nor a busy machine makes it expire."""
         self.lease_seconds = lease_seconds
         self.socket_timeout_seconds = socket_timeout_seconds
         self.bounds = replace(self.bounds, lease_seconds=lease_seconds, has_ample_lease=True)
 
     def followers(self) -> Sequence[Any]:
-        """The members that don't lead the others."""
+        """Return the servers that are not a leader or master. The default is all servers."""
         return self.members
 
     def start(self) -> None:
-        """Start all servers; skips, with the reason, where there are none of this kind."""
+        """Start all servers."""
         for member in self.members:
             member.start()
 
@@ -56,28 +55,29 @@ class Target(ABC):
             member.kill()
 
     def ports(self) -> list[int]:
-        """Where clients connect, in an order that does not change."""
+        """Return the ports that clients connect to, always in the same order."""
         return [member.port for member in self.members]
 
     @abstractmethod
     def url(self, endpoints: Sequence[str]) -> str:
-        """The target of ``fencedlock.connect``, if the ports are reached at these endpoints."""
+        """Return the URL for ``fencedlock.connect``, given an endpoint for each port."""
 
     def direct_url(self) -> str:
-        """Return the URL for a client whose network no nemesis breaks."""
+        """Return a URL that bypasses the injected network faults."""
         return self.url([f"127.0.0.1:{port}" for port in self.ports()])
 
     def prepared_stores(self) -> dict[str, Any]:
-        """Make the registers that are in the started servers themselves, if there are any. Return
-        the arguments with which to connect to each.
+        """Create the registers, if any, that are stored on the running lock servers.
+
+        Return the connection arguments for each register.
         """
         return {}
 
     def why_not(self, nemesis: str, /) -> str | None:  # noqa: ARG002
-        """Why these servers can't suffer from it here; None if they can."""
+        """Return why the nemesis can't run in this environment, or None if it can."""
         return None
 
     def leftovers(self, name: str) -> set[str]:
-        """What the servers keep of a lock that nobody holds or waits for, and should not."""
+        """Return the kinds of records that wrongly remain of a lock with no holder or waiter."""
         found = set[str]().union(*(member.leftovers(name) for member in self.members))
         return found - {":withdrawn"}

@@ -24,23 +24,23 @@ MASTERS = 3
 
 
 def fail_over(run: Run, rng: random.Random) -> Deed:
-    """``CLUSTER FAILOVER``: the master of a lock hands over to its replica, which has all data."""
+    """Promote the replica of a lock's master with ``CLUSTER FAILOVER``, which loses no data."""
     target = _target(run)
     with run.server_mutex:
         yield EVERYBODY
         replica = target.replica_of(target.master_for(rng.choice(run.names)))
         with replica.node_client() as raw:
             raw.execute_command("CLUSTER", "FAILOVER")
-        over_at = time.monotonic() + 6  # the replica tries for five seconds
+        over_at = time.monotonic() + 6  # a manual failover times out after five seconds
         yield ()
         wait_for(lambda: replica in target.masters() or time.monotonic() > over_at, "no answer")
         target.settle()
 
 
 def move_slot(run: Run, rng: random.Random) -> Deed:
-    """The slot of a lock moves to another master: first its keys, and the slot itself later.
+    """Migrate a lock's hash slot to another master: move the keys, and reassign the slot later.
 
-    Half of the time, the lock is a new name that is about to be used.
+    Half of the time, the lock has a new name that the contenders are about to use.
     """
     target = _target(run)
     with run.server_mutex:
@@ -65,7 +65,7 @@ class Node(Server):
 
 
 class ClusterTarget(ReplicatedTarget):
-    """Each master has some of the locks."""
+    """A Redis Cluster, which shards the locks across its masters."""
 
     kind = "cluster"
     nemeses = (
@@ -92,7 +92,7 @@ class ClusterTarget(ReplicatedTarget):
         return [node for node in self.members if _role_of(node)[0] == b"slave"]
 
     def master_of(self, slot: int) -> Node:
-        """Return the node that has this slot."""
+        """Return the master that owns this hash slot."""
         for node in self.masters():
             with node.node_client() as raw:
                 for first, last, (_, port, *_), *_ in raw.execute_command("CLUSTER", "SLOTS"):
@@ -104,7 +104,7 @@ class ClusterTarget(ReplicatedTarget):
         return next(node for node in self.followers() if _role_of(node)[2] == master.port)
 
     def settle(self) -> None:
-        """Wait until each master has a replica with its data, as before the last fault."""
+        """Wait until the cluster is healthy and each master has a connected replica."""
         wait_for(self._is_settled, "the cluster does not recover")
 
     def _is_settled(self) -> bool:

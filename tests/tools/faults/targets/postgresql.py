@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from tests.tools.faults.run import Run
 
 SESSIONS = ("%pg_advisory_lock(%", "%fencedlock.%", "%")
-"""Patterns for the last query of the sessions that listen, that use locks, and of all sessions."""
+"""``LIKE`` patterns for a session's last query. They match the sessions that listen for
+notifications, the sessions that use locks, and all sessions, respectively.
+"""
 
 
 def terminate_backends(run: Run, rng: random.Random) -> Deed:
@@ -49,10 +51,11 @@ def _signal_backends(run: Run, rng: random.Random, function: str, rounds: int) -
 
 
 def crash_after_grant(run: Run, rng: random.Random) -> Deed:
-    """Crash the server after a bystander's grant, before anything else has written it to the disk.
+    """Crash the server right after a bystander acquires a lock, to test that grants are durable.
 
-    A crash at a random moment seldom shows a grant that did not wait for the disk. The WAL writer
-    soon writes it, and so does any later commit that waits, such as a write to a register.
+    A crash at a random moment seldom reveals a grant that was committed without a WAL flush. The
+    WAL writer soon flushes the grant, and so does any later synchronous commit, such as a write to
+    a register. This nemesis therefore pauses the WAL writer and the contenders' requests first.
     """
     server = _target(run).server.direct
     with run.server_mutex, bystander_of(run.target) as bystander:
@@ -65,14 +68,14 @@ def crash_after_grant(run: Run, rng: random.Random) -> Deed:
                 server.kill()
             yield ()
         finally:
-            server.kill()  # After an error, it may still run without its WAL writer.
+            server.kill()  # After an error, the server may be up with its WAL writer paused.
             server.start()
         run.note("crash", lost=bystander.lost())
 
 
 @contextmanager
 def _requests_held_back(run: Run) -> Iterator[None]:
-    """Let no packet of a contender reach the server until the end of the block."""
+    """Hold back all packets from the contenders to the server until the end of the block."""
     links = [link for slot in run.slots for link in slot.links]
     for link in links:
         link.silence(UP)
@@ -117,7 +120,7 @@ OF_ANY_POSTGRESQL = (
 
 
 class PostgreSQLTarget(Target):
-    """A direct connection, with durable grants. No fault excuses two holders."""
+    """A direct connection, with durable grants. Mutual exclusion must hold under every fault."""
 
     kind = "postgresql"
     lease_seconds = 0.8
@@ -137,7 +140,7 @@ class PostgreSQLTarget(Target):
 
     @property
     def server(self) -> PostgreSQLLockServer | PgBouncerServer:
-        """The server that has the locks now."""
+        """The server that currently stores the locks."""
         return self._server
 
     def _make_server(self, folder: Path) -> PostgreSQLLockServer | PgBouncerServer:
@@ -155,7 +158,7 @@ class PostgreSQLTarget(Target):
         return _url(endpoints[0])
 
     def install(self, ddl: str) -> None:
-        """Create the tables and functions of the locks now, so that no client does."""
+        """Create the lock tables and functions in advance, so that no client creates them."""
         self.server.sql(ddl)
 
     def prepared_stores(self) -> dict[str, Any]:

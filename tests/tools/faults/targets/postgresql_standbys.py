@@ -27,8 +27,9 @@ if TYPE_CHECKING:
     from tests.tools.faults.run import Run
 
 ORDERS = 15
-"""How many locks a bystander asks for while the standby is away. This is more than it may have
-server processes.
+"""How many locks a bystander tries to acquire while the standby is disconnected.
+
+This exceeds ``rules.MAX_SESSIONS``, the limit on server processes per client.
 """
 
 
@@ -44,8 +45,10 @@ def kill_primary(run: Run, rng: random.Random) -> Deed:
 
 
 def freeze_primary(run: Run, rng: random.Random) -> Deed:
-    """Freeze the primary, and promote the standby. A synchronous old primary wakes up later. An
-    asynchronous one must not, because it could commit.
+    """Freeze the primary, and promote the standby.
+
+    With synchronous replication, the old primary then resumes. With asynchronous replication, it
+    stays frozen, because it could otherwise still commit.
     """
     with _failover(run) as bystander:
         yield EVERYBODY
@@ -60,8 +63,10 @@ def freeze_primary(run: Run, rng: random.Random) -> Deed:
 
 
 def promote_standby(run: Run, rng: random.Random) -> Deed:
-    """Promote the standby while the primary keeps running. A synchronous old primary can't commit
-    without its standby. An asynchronous one could, so it is made read-only.
+    """Promote the standby while the primary keeps running.
+
+    With synchronous replication, the old primary can't commit without its standby. With
+    asynchronous replication it could, so it is made read-only first.
     """
     with _failover(run) as bystander:
         yield EVERYBODY
@@ -74,8 +79,11 @@ def promote_standby(run: Run, rng: random.Random) -> Deed:
 
 
 def cancel_commits(run: Run, rng: random.Random) -> Deed:
-    """Disconnect the synchronous standby, and end the commits that wait for it, as an administrator
-    might. Then crash the primary, and promote the standby, which has none of these commits.
+    """Interrupt commits that are waiting for the synchronous standby, and then fail over.
+
+    Disconnect the standby, and cancel or terminate the backends that wait for it, as an
+    administrator might. Then crash the primary, and promote the standby, which has none of these
+    commits.
     """
     chain = _chain(run)
     with _failover(run) as bystander:
@@ -119,7 +127,7 @@ def lose_standby(run: Run, rng: random.Random) -> Deed:
 
 @contextmanager
 def _failover(run: Run) -> Iterator[Bystander]:
-    """Yield a bystander whose lock the standby knows. Afterwards, rebuild the old primary."""
+    """Yield a bystander whose locks are replicated. Afterwards, rebuild the old primary."""
     with run.server_mutex, bystander_of(run.target) as bystander:
         _chain(run).catch_up()
         yield bystander
@@ -145,7 +153,7 @@ def _repeating(action: Callable[[], object]) -> Iterator[None]:
 
 
 def _maybe_let_standby_lag(run: Run, rng: random.Random, bystander: Bystander) -> None:
-    """Every other time, disconnect the standby a moment before the failover."""
+    """With a probability of 50 %, disconnect the standby shortly before the failover."""
     if rng.random() < 0.5:
         return
     _chain(run).disconnect_standby()
@@ -156,16 +164,17 @@ def _maybe_let_standby_lag(run: Run, rng: random.Random, bystander: Bystander) -
 
 
 def _take_late_lock(run: Run, bystander: Bystander) -> None:
-    """Ask for a lock that the standby can't confirm. If it is granted, the failover loses it.
+    """Release the bystander's spare lock and request a new lock while the standby is disconnected.
 
-    The failover also undoes the release, which the bystander then has to repeat.
+    If the new lock is granted, the failover loses it. The failover also undoes the release, which
+    the bystander's client then has to retry.
     """
     bystander.release_spare()
     bystander.take("late", run.target.socket_timeout_seconds)
 
 
 def _follow(run: Run, bystander: Bystander) -> None:
-    """Write down what the failover has done to the bystander."""
+    """Record whether the bystander finds the new primary, and which locks or releases were lost."""
     has_found_primary = bystander.take("new", run.target.bounds.settle_seconds)
     lost = bystander.lost() if has_found_primary else []
     run.note("failover", has_found_primary=has_found_primary, lost=lost)
@@ -179,9 +188,9 @@ FAILOVERS = (
 
 
 class StandbysTarget(PostgreSQLTarget):
-    """What both kinds of replication have in common."""
+    """The base class for the targets with synchronous and asynchronous replication."""
 
-    lease_seconds = 1.5  # so that a hold can outlast a failover
+    lease_seconds = 1.5  # long enough to keep a lock during a failover
     is_synchronous: bool
 
     def __init__(self, folder: Path, programs: str = "") -> None:
@@ -212,7 +221,7 @@ class StandbysTarget(PostgreSQLTarget):
 
 
 class SynchronousTarget(StandbysTarget):
-    """Commits wait for the standby. No failover excuses two holders."""
+    """Commits wait for the standby, so a failover must not break mutual exclusion."""
 
     kind = "postgresql-sync"
     is_synchronous = True
@@ -227,12 +236,12 @@ class SynchronousTarget(StandbysTarget):
     def __init__(self, folder: Path, programs: str = "") -> None:
         super().__init__(folder, programs)
         if clocks.why_not() is None:
-            self.clock = clocks.WallClock(process_folder() / "clock")  # where the servers may read
+            self.clock = clocks.WallClock(process_folder() / "clock")  # readable by the servers
             step_seconds = MAX_STEP_LEASES * self.lease_seconds
             self.bounds = replace(self.bounds, clock_step_seconds=step_seconds)
 
     def use_clock(self) -> None:
-        # Only on request, because PostgreSQL 18.6 has crashed inside libfaketime in long runs.
+        # Load libfaketime only when needed: PostgreSQL 18.6 has crashed inside it in long runs.
         assert self.clock is not None
         for server in self.chain.servers:
             server.environment = self.clock.environment

@@ -24,11 +24,11 @@ SPARES_SERVERS = {
     *("fork-client", "fork-client-in-c", "interrupt-client", "step-client-clock"),
     "bad-application",
 }
-"""The nemeses after which a holder still gets all servers."""
+"""The nemeses that do not prevent a client from acquiring a lock on all servers."""
 
 
 def wipe_some(run: Run, rng: random.Random) -> Deed:
-    """``SIGKILL`` of some servers, perhaps of all, which come back without their data."""
+    """Send ``SIGKILL`` to some or all servers, and restart them later without their data."""
     members = run.target.members
     servers = rng.sample(members, rng.randint(1, len(members)))
     with run.server_mutex:
@@ -44,20 +44,20 @@ def wipe_some(run: Run, rng: random.Random) -> Deed:
 
 
 class QuorumTarget(Target):
-    """Three servers that know nothing of each other.
+    """Three independent Redis servers.
 
-    The first has a clock that can be set, if there is a build of Redis for that.
+    If Valkey and libfaketime are installed, the first server is Valkey with an adjustable clock.
     """
 
     kind = "quorum"
     lease_seconds = 1.0
-    quarantine_seconds = 1.5 * lease_seconds  # contenders renew some leases for so long
+    quarantine_seconds = 1.5 * lease_seconds  # the longest lease that contenders request
     socket_timeout_seconds = 0.5
     nemeses = (
         *NEMESES,
         Nemesis("wipe-some", wipe_some, (0, 0.7)),
-        # A server whose clock jumps forward forgets its locks too early. So each holder needs the
-        # other two.
+        # A server whose clock jumps forward expires its locks too early, so each holder must also
+        # have the lock on both other servers. Exclude the nemeses that could prevent this.
         Nemesis(
             "step-server-clock",
             step_server_clock,
@@ -70,7 +70,7 @@ class QuorumTarget(Target):
     )
     bounds = Bounds(
         lease_seconds,
-        # A server tells since when it runs in whole seconds.
+        # Redis reports its uptime only in whole seconds.
         expiry_seconds=quarantine_seconds + 2.1,
         agreement_seconds=lease_seconds,
     )
@@ -95,14 +95,14 @@ class QuorumTarget(Target):
         )
 
     def why_not(self, nemesis: str) -> str | None:
-        """Why these servers can't suffer from it here."""
+        """Return why the nemesis can't run in this environment, or None if it can."""
         return why_no_clock(self, nemesis)
 
     def leftovers(self, name: str) -> set[str]:
-        """What the servers keep, after each of them was asked for the lock.
+        """Try to acquire and release the lock on each server, then return the leftover records.
 
-        A claim does not wait for the last server, which may not be asked then. So it keeps the
-        places of dead waiters for some seconds.
+        An acquisition through the quorum does not wait for the slowest server, which may never get
+        the request. That server would keep the queue entries of dead waiters for several seconds.
         """
         for member in self.members:
             with fencedlock.connect(member.url) as client:

@@ -15,20 +15,23 @@ if TYPE_CHECKING:
     from tests.tools.faults.run import Run
 
 OF_NETWORKS = {"cut", "delay", "silence", "lose-replies", "late-packets", "partition"}
-"""The nemeses that stand between clients and servers.
+"""The network nemeses, which need a proxy between the clients and the servers.
 
-Nobody can stand there if the servers tell the clients where to connect.
+Sentinel and Cluster tell the clients where to connect, so the clients would bypass a proxy.
 """
 
 
 def restart_replica(run: Run, rng: random.Random) -> Deed:
-    """``SIGKILL`` of a replica. It comes back with its data."""
+    """Send ``SIGKILL`` to a replica, and restart it later with its data."""
     with run.server_mutex:
         yield from down(rng.choice(run.target.followers()))
 
 
 def kill_master(run: Run, rng: random.Random) -> Deed:
-    """``SIGKILL`` of the master of a lock. It comes back as a replica."""
+    """Send ``SIGKILL`` to a lock's master, and restart it later.
+
+    If a failover has happened in the meantime, the old master rejoins as a replica.
+    """
     target = _target(run)
     with run.server_mutex:
         yield from down(target.master_for(rng.choice(run.names)))
@@ -36,7 +39,7 @@ def kill_master(run: Run, rng: random.Random) -> Deed:
 
 
 def freeze_master(run: Run, rng: random.Random) -> Deed:
-    """``SIGSTOP`` of the master of a lock, until after a replica has taken over."""
+    """Send ``SIGSTOP`` to a lock's master to cause a failover, and ``SIGCONT`` later."""
     target = _target(run)
     with run.server_mutex:
         yield from frozen(target.master_for(rng.choice(run.names)))
@@ -44,7 +47,7 @@ def freeze_master(run: Run, rng: random.Random) -> Deed:
 
 
 class ReplicatedTarget(Target):
-    """Masters with replicas. Each kind adds how an operator lets a replica take over."""
+    """Redis masters with replicas. Each subclass adds a nemesis for a manual failover."""
 
     lease_seconds = 4.0
     socket_timeout_seconds = 0.5
@@ -52,8 +55,8 @@ class ReplicatedTarget(Target):
     nemeses: tuple[Nemesis, ...] = (
         *(each for each in NEMESES if each.name not in {"restart-server", *OF_NETWORKS}),
         Nemesis("restart-replica", restart_replica, (0, 0.5)),
-        # A replica may take over that does not know the last grants. Their holders believe in them
-        # until their leases end, or until a renewal tells them.
+        # The promoted replica may be missing the latest grants. The holders believe that they still
+        # have those locks until their leases expire or a renewal detects the loss.
         Nemesis("kill-master", kill_master, (0.5, 1), breaks_exclusion=True, aftermath_leases=1),
         Nemesis(
             "freeze-master", freeze_master, (0.5, 1), breaks_exclusion=True, aftermath_leases=1
@@ -62,13 +65,13 @@ class ReplicatedTarget(Target):
 
     @abstractmethod
     def master_for(self, name: str, /) -> Server:
-        """Return the master that has the lock of this name."""
+        """Return the master that stores the lock with this name."""
 
     def settle(self) -> None:
-        """Wait until all is as it was before the last fault, if the next one needs that."""
+        """Wait until the servers have recovered from the last fault. The default does nothing."""
 
     def ports(self) -> list[int]:
-        """Return nothing, because the servers tell the clients where to connect."""
+        """Return no ports to proxy, because the servers tell the clients where to connect."""
         return []
 
 

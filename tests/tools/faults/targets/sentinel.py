@@ -21,20 +21,21 @@ if TYPE_CHECKING:
 
 
 def fail_over(run: Run, rng: random.Random) -> Deed:
-    """``SENTINEL FAILOVER``: an operator lets a replica take over."""
+    """Start a manual failover with ``SENTINEL FAILOVER``."""
     assert isinstance(run.target, SentinelTarget)
     with run.server_mutex:
         yield EVERYBODY
-        with contextlib.suppress(redis.ResponseError):  # it goes on already, or none is ready
+        with contextlib.suppress(redis.ResponseError):  # already in progress, or no replica ready
             run.target.service.fail_over()
         yield ()
         run.target.settle()
 
 
 class SentinelTarget(ReplicatedTarget):
-    """One master for all locks.
+    """A Sentinel deployment, in which one master stores all locks.
 
-    If grants count only when all replicas have them, no failover may break exclusion.
+    With ``confirmed=True``, both replicas must confirm each grant, so a failover must not break
+    mutual exclusion.
     """
 
     nemeses = (
@@ -62,7 +63,7 @@ class SentinelTarget(ReplicatedTarget):
         return [member for member in self.members if member is not master]
 
     def settle(self) -> None:
-        """Wait until all agree on a master and follow it, because a failover may take its time."""
+        """Wait until the sentinels agree on a master, and both replicas are connected to it."""
         wait_for(self.service.is_settled, "the sentinels do not agree")
 
     def start(self) -> None:
