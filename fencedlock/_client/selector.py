@@ -15,7 +15,7 @@ import weakref
 from fencedlock._client.client import Client, state_of
 from fencedlock._client.default import default_client, existing_default_client
 from fencedlock._core.claims import Hold
-from fencedlock._platform.process import finalizing_error, in_child, initialized, reset_if_forked
+from fencedlock._platform.process import finalizing_error, in_child, not_forked, reset_if_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._token import split_slot
@@ -52,7 +52,7 @@ class ClientSelector:
         """
         if sys.is_finalizing():
             raise finalizing_error(self._name)
-        if not initialized[0]:
+        if not not_forked[0]:
             reset_if_forked()
         default = default_client()
         with STATE_MUTEX:
@@ -106,7 +106,7 @@ def selector_of(name: str) -> ClientSelector:
     """Return the selector of a name. It lasts for as long as somebody refers to it."""
     if sys.is_finalizing():
         raise finalizing_error(name)
-    if not initialized[0]:
+    if not not_forked[0]:
         reset_if_forked()
     created = ClientSelector(name)
     with STATE_MUTEX:

@@ -3,7 +3,7 @@
 A child inherits the client ids, sockets and holds of its parent, but none of its threads.
 ``os.fork`` calls a hook that resets them. A fork from C does not, and that is how uWSGI forks its
 workers by default. All code that creates a claim or sends a request therefore reads
-``initialized[0]`` first, and calls :func:`reset_if_forked` if it is 0. The connection pools
+``not_forked[0]`` first, and calls :func:`reset_if_forked` if it is 0. The connection pools
 do so as well, so that a request never uses a connection of the parent.
 
 Only Python's hooks can reset the interpreter's own record of the parent's threads. A child that
@@ -74,14 +74,14 @@ def _make_mark() -> _Mark:
     return _MarkByPid()
 
 
-initialized: _Mark = _make_mark()
-"""``initialized[0]`` is 0 in a forked child until the library's state has been reset.
+not_forked: _Mark = _make_mark()
+"""``not_forked[0]`` is 0 in a forked child until the library's state has been reset.
 
 The fork clears it. Python's fork hook sets it again, or after a fork from C, the first thread that
 calls :func:`reset_if_forked`, under ``_resetting``. Readers take no mutex. Reading it takes 20 ns,
 whereas ``os.getpid()`` takes 160 ns.
 """
-initialized[0] = 1
+not_forked[0] = 1
 
 _in_child: dict[str, list[Callable[[], object]]] = {
     "mutexes": [],  # First, because the later stages may acquire them.
@@ -131,7 +131,7 @@ def is_unsafe_child() -> bool:
 
     We have seen CPython 3.13 to 3.15 hang and crash, and know of no upstream issue.
     """
-    return not initialized[0] and sys.version_info >= (3, 13) and has_parent_started_threads()
+    return not not_forked[0] and sys.version_info >= (3, 13) and has_parent_started_threads()
 
 
 def reset_if_forked() -> None:
@@ -140,7 +140,7 @@ def reset_if_forked() -> None:
     Raises:
         ConfigurationError: The state of this child can't be reset.
     """
-    if initialized[0]:
+    if not_forked[0]:
         return
     if is_unsafe_child():
         raise ConfigurationError(
@@ -149,7 +149,7 @@ def reset_if_forked() -> None:
         )
     try:
         acquire_within(_resetting, RESET_TIMEOUT_SECONDS)
-        if not initialized[0]:  # Python's fork hook was not called, so this was a fork from C.
+        if not not_forked[0]:  # Python's fork hook was not called, so this was a fork from C.
             _run_child_actions()
     finally:
         # Interrupts: no call. Try to release, instead of asking whether the mutex is held.
@@ -163,11 +163,11 @@ def _run_child_actions() -> None:
     for actions in _in_child.values():
         for action in actions:
             action()
-    initialized[0] = 1
+    not_forked[0] = 1
 
 
 def _after_fork_in_child() -> None:
-    initialized[0] = 0  # It is already 0 if the kernel has wiped the page.
+    not_forked[0] = 0  # It is already 0 if the kernel has wiped the page.
     reinit_after_fork(_resetting)
     _run_child_actions()
 

@@ -37,7 +37,7 @@ from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import enclosing
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.handle_settings import HandleSettings
+from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.local_queues import LocalQueue, inherited_grant
 from fencedlock._runtime.loss import report_owner_ended
 from fencedlock._runtime.owners import TaskOwner, current_owner, new_claim_id
@@ -83,7 +83,7 @@ class Acquisition(ABC):
     that has ended. Only the calling thread or task uses this object.
 
     Args:
-        settings: The lock.
+        record: The lock.
         owner: Who gets the hold. It must not hold the lock yet.
         timeout_seconds: How long to wait. 0 means a single attempt.
         detached: The server's name for the detached hold to attach, or empty.
@@ -107,15 +107,15 @@ class Acquisition(ABC):
     _has_retried_conflict = False
 
     def __init__(
-        self, settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str
+        self, record: HandleRecord, owner: Owner, timeout_seconds: float, detached: str
     ) -> None:
-        self.settings: HandleSettings = settings
-        self.state: ClientState = settings.state
+        self.record: HandleRecord = record
+        self.state: ClientState = record.state
         owner.update_holder()
         self._owner = owner
         self._detached = detached
         self._blocking = timeout_seconds > 0
-        self._began_at = 0.0 if settings.state.statistics is None else now_seconds()
+        self._began_at = 0.0 if record.state.statistics is None else now_seconds()
         self._deadline = (
             math.inf if timeout_seconds == math.inf else now_seconds() + timeout_seconds
         )
@@ -133,7 +133,7 @@ class Acquisition(ABC):
             self.claim = claim
             try:
                 grant = await self._get_grant(claim)
-                if grant is not None and make_hold(self.settings, claim, grant):
+                if grant is not None and make_hold(self.record, claim, grant):
                     return True
                 starts_over = grant is not None or claim.closed or self._has_time()
                 await self.withdraw(claim)
@@ -155,13 +155,13 @@ class Acquisition(ABC):
             self._previous = claim
 
     def _new_claim(self) -> Claim:
-        settings = self.settings
+        record = self.record
         return Claim(
             new_claim_id(self.session_id or self.state.client_id, self._owner.id),
-            settings.entry.bound,
+            record.entry.bound,
             self._owner,
-            settings.lease_seconds,
-            settings.fair,
+            record.lease_seconds,
+            record.fair,
             self._blocking,
             self._deadline if self._blocking else math.inf,
             self._began_at,
@@ -178,14 +178,14 @@ class Acquisition(ABC):
         if state.closed:
             self.raise_if_ended()
 
-        if self.settings.permit_request is not None:
-            self._request_permits(claim, self.settings.permit_request)
+        if self.record.permit_request is not None:
+            self._request_permits(claim, self.record.permit_request)
             if claim.is_paused:
                 await self._wait_for_higher_limit(claim)
                 return None
 
         # A claim without rivals skips the local queue, so that a free lock does not pay for it.
-        holds = self.settings.entry.holds
+        holds = self.record.entry.holds
         client_has_other_claims = len(state.claims) > 1
         may_have_rivals = client_has_other_claims or (holds and not claim.fair)
         if may_have_rivals and claim.blocking and not claim.detached:
@@ -319,7 +319,7 @@ class Acquisition(ABC):
             give_up_at = min(give_up_at, claim.queue.give_up_at(claim, outage_seconds))
         while True:
             until = max(give_up_at, asked_at + MIN_REQUEST_SECONDS)
-            seconds = min(until - asked_at, self.settings.request_seconds)
+            seconds = min(until - asked_at, self.record.request_seconds)
             existed_before = claim.may_exist
             try:
                 if join and not self.is_listening():
@@ -395,7 +395,7 @@ class Acquisition(ABC):
         now = attempt.ended_at
         if not until - SHORT_SECONDS <= now < deadline + GRACE_SECONDS:
             return False
-        if until - asked_at >= self.settings.request_seconds and now < deadline:
+        if until - asked_at >= self.record.request_seconds and now < deadline:
             return False  # A longer outage timeout would not give the next request more time.
         return self.state.has_responded_since(claim.bound, asked_at)
 
@@ -415,7 +415,7 @@ class Acquisition(ABC):
             ConfigurationError: It asks for more permits than the limit. That is allowed while the
                 limit is 0, or is being raised from 0.
         """
-        entry = self.settings.entry
+        entry = self.record.entry
         if request.permits > request.limit.value > 0 and self._previous is None:
             raise ConfigurationError(
                 f"you requested {request.permits} permits, but semaphore {entry.name!r} has a "
@@ -560,20 +560,20 @@ def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
 
 
 # Every acquisition runs this function, so it is not split into further calls.
-def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
+def make_hold(record: HandleRecord, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
     """Turn a grant into a hold. Return False if the grant has expired or the client is closed.
 
     The owner gets the hold in the very last step. Until then, giving up the claim undoes all steps.
     """
-    state = settings.state
-    entry = settings.entry
+    state = record.state
+    entry = record.entry
     owner = claim.owner
     token, deadline, abandoned, is_brief = grant
     now = now_seconds()
     if deadline <= now or state.closed:
         return False
     claim.granted(grant)
-    hold = Hold(claim, token, deadline, abandoned, settings.handle, entry.holds, now)
+    hold = Hold(claim, token, deadline, abandoned, record.handle, entry.holds, now)
 
     renew_after = claim.lease_seconds / 3
     is_old = deadline - now < 1.5 * renew_after  # A slow log handler may have delayed the caller.
@@ -585,8 +585,8 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         state.backend.saw(claim.bound.name, token, now)
     if owner.is_candidate:
         renew_after = min(renew_after, hold.next_renewal_seconds(now))
-    if settings.max_hold_seconds is not None:
-        hold.limit(settings.max_hold_seconds, now, renew_after if is_brief else 0.0)
+    if record.max_hold_seconds is not None:
+        hold.limit(record.max_hold_seconds, now, renew_after if is_brief else 0.0)
         renew_after = min(renew_after, hold.next_renewal_seconds(now))
     state.scheduler.begin(hold, renew_after, now + renew_after)
 
@@ -600,7 +600,7 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         hold.acquired_by(acquirer)
         if claim.closed:
             return False  # the grant has ended, so the previous hold may be a valid one
-        settings.supersede(previous, acquirer)
+        record.supersede(previous, acquirer)
     if previous is not None and not previous.is_active():
         previous.take_from_owner()  # or a thread that is removing it could remove the new hold
     # A permit can be handed on, so only its statement encloses.
@@ -616,7 +616,7 @@ def make_hold(settings: HandleSettings, claim: Claim, grant: Grant) -> bool:  # 
         raise forked_in_handler(entry.name)
     if state.statistics is not None:
         state.statistics.acquired(hold)
-    return settings.give_to_owner(hold)
+    return record.give_to_owner(hold)
 
 
 def log_holder(state: ClientState, claim: Claim) -> None:
@@ -649,9 +649,9 @@ def forked_in_handler(name: str) -> RuntimeError:
     )
 
 
-def no_such_hold(settings: HandleSettings) -> NotOwnedError:
+def no_such_hold(record: HandleRecord) -> NotOwnedError:
     """Return the error for a secret that belongs to no detached hold."""
-    name = settings.entry.name
+    name = record.entry.name
     return NotOwnedError(
         f"can't attach lock {name!r} with this secret. Either the secret was already used, it "
         "belongs to another lock, or the detached lock has expired",

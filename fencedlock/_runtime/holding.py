@@ -15,7 +15,7 @@ from fencedlock._core.responses import Renewed
 from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.client_state import ClientState
-from fencedlock._runtime.handle_settings import HandleSettings
+from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.loss import (
     is_lost,
     lost_error,
@@ -71,12 +71,12 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
     return True
 
 
-def released_nested(settings: HandleSettings, hold: Hold) -> LockLostError | None:
+def released_nested(record: HandleRecord, hold: Hold) -> LockLostError | None:
     """Complete a release that has removed one of several levels, and return its error. No I/O."""
     is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
-    if is_doubtful and is_lost(settings.state, hold):
-        return settings.error_of_release(hold)
-    settings.state.scheduler.sync_soon(hold)
+    if is_doubtful and is_lost(record.state, hold):
+        return record.error_of_release(hold)
+    record.state.scheduler.sync_soon(hold)
     return None
 
 

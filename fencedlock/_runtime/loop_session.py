@@ -14,7 +14,7 @@ from fencedlock._core.backend import LoopCalls
 from fencedlock._core.claims import BoundLock, Claim
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
-from fencedlock._platform.process import initialized, reset_if_forked
+from fencedlock._platform.process import not_forked, reset_if_forked
 from fencedlock._platform.threads import service_executor
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.due_times import DueTimes
@@ -268,7 +268,7 @@ def session_of(state: ClientState) -> Session:
         ConfigurationError: The client is closed.
     """
     loop = asyncio.get_running_loop()
-    if not initialized[0]:
+    if not not_forked[0]:
         reset_if_forked()
     known = state.sessions.get(loop)
     if known is not None:

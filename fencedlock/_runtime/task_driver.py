@@ -15,7 +15,7 @@ from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_clie
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
 from fencedlock._runtime.detaching import begin_detaching, finish_detaching, raise_if_not_detachable
-from fencedlock._runtime.handle_settings import HandleSettings
+from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
 from fencedlock._runtime.loss import lock_for_on_lost
 from fencedlock._runtime.owners import raise_if_no_task
@@ -44,15 +44,15 @@ _RELEASED = LeaseState.RELEASED
 
 
 def acquire(
-    settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str = ""
+    record: HandleRecord, owner: Owner, timeout_seconds: float, detached: str = ""
 ) -> Coroutine[Any, Any, bool]:
     """Acquire a lock that ``owner`` does not hold yet. The result is False if the time runs out.
 
     For the arguments, see :class:`Acquisition`.
     """
-    settings.state.raise_if_closed()
-    raise_if_no_task(settings.entry.name)
-    return TaskAcquisition(settings, owner, timeout_seconds, detached).run()
+    record.state.raise_if_closed()
+    raise_if_no_task(record.entry.name)
+    return TaskAcquisition(record, owner, timeout_seconds, detached).run()
 
 
 class TaskAcquisition(Acquisition):
@@ -61,15 +61,15 @@ class TaskAcquisition(Acquisition):
     _wakeup: TaskWakeup
 
     def __init__(
-        self, settings: HandleSettings, owner: Owner, timeout_seconds: float, detached: str
+        self, record: HandleRecord, owner: Owner, timeout_seconds: float, detached: str
     ) -> None:
-        super().__init__(settings, owner, timeout_seconds, detached)
-        self._session = session_of(settings.state)
+        super().__init__(record, owner, timeout_seconds, detached)
+        self._session = session_of(record.state)
         self.session_id = self._session.client_id
         self.loop = self._session.loop_reference
 
     def raise_if_ended(self) -> None:
-        raise_if_client_closed(self.state, self.settings.entry.name)
+        raise_if_client_closed(self.state, self.record.entry.name)
 
     def is_listening(self) -> bool:
         return self._session.listening
@@ -85,7 +85,7 @@ class TaskAcquisition(Acquisition):
         return self._session.calls.acquire(claim, join, timeout_seconds)
 
     def prepare_to_sleep(self, claim: Claim) -> None:
-        entry = self.settings.entry
+        entry = self.record.entry
         if (entry.holds or claim.shared) and not claim.detached:
             raise_if_held_by_thread_of_loop(entry, claim)
         self._wakeup = TaskWakeup(self._session)
@@ -187,17 +187,17 @@ class Release:
 
 
 def release(
-    settings: HandleSettings, session: Session | None, hold: Hold, keep_seconds: float
+    record: HandleRecord, session: Session | None, hold: Hold, keep_seconds: float
 ) -> Release:
     """End a hold at its outermost release, and begin to send the request.
 
     Without a ``session``, the heartbeat sends the request. The lock stays closed to everybody for
     ``keep_seconds`` afterwards.
     """
-    state = settings.state
+    state = record.state
     is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
     if is_doubtful and release_lost(state, hold):
-        return Release.ended(settings.error_of_release(hold))
+        return Release.ended(record.error_of_release(hold))
     pending = Release(session)
     try:
         if keep_seconds:
@@ -209,7 +209,7 @@ def release(
             pending.end(None)
         else:
             lock = lock_for_on_lost(state, hold)
-            on_end = partial(_finish_release, settings, hold, pending, lock)
+            on_end = partial(_finish_release, record, hold, pending, lock)
             send_release_in_loop(state, hold, session.calls, on_end)
     except BaseException:  # Interrupts: finish later.
         if hold.state is not _LOST:
@@ -220,12 +220,12 @@ def release(
 
 
 def _finish_release(
-    settings: HandleSettings, hold: Hold, pending: Release, _kept_alive: object, outcome: Outcome
+    record: HandleRecord, hold: Hold, pending: Release, _kept_alive: object, outcome: Outcome
 ) -> None:
     try:
-        finish_release(settings.state, hold, outcome)
+        finish_release(record.state, hold, outcome)
     finally:  # The task must go on even after an interrupt.
-        pending.end(settings.error_of_release(hold) if hold.state is _LOST else None)
+        pending.end(record.error_of_release(hold) if hold.state is _LOST else None)
 
 
 async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:

@@ -30,7 +30,7 @@ from fencedlock._runtime.cancellation import (
 )
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_deadlocked
-from fencedlock._runtime.handle_settings import HandleSettings
+from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.owners import HasClaim, this_thread
 from fencedlock._runtime.releasing import (
     begin_release,
@@ -64,7 +64,7 @@ _RELEASED = LeaseState.RELEASED
 
 
 def acquire(  # noqa: C901 - the checks are inlined, because every acquisition runs them
-    settings: HandleSettings,
+    record: HandleRecord,
     owner: Owner,
     timeout_seconds: float,
     cancel: Cancellation | None,
@@ -74,8 +74,8 @@ def acquire(  # noqa: C901 - the checks are inlined, because every acquisition r
 
     For the arguments, see :class:`Acquisition`.
     """
-    state = settings.state
-    name = settings.entry.name
+    state = record.state
+    name = record.entry.name
     raise_if_patched_too_late()
     if sys.is_finalizing():
         raise finalizing_error(name)
@@ -90,7 +90,7 @@ def acquire(  # noqa: C901 - the checks are inlined, because every acquisition r
     interrupted = in_progress.get(name)
     if interrupted is not None:
         _end_interrupted(state, interrupted)
-    acquisition = ThreadAcquisition(settings, owner, timeout_seconds, detached)
+    acquisition = ThreadAcquisition(record, owner, timeout_seconds, detached)
     if cancel is not None:
         acquisition.cancel = cancel
     if in_progress:
@@ -119,7 +119,7 @@ class ThreadAcquisition(Acquisition):
     def raise_if_ended(self) -> None:
         state = self.state
         if self.cancel is not None or state.closed or state.at_exit:
-            raise_if_ended(state, self.settings.entry.name, self.cancel)
+            raise_if_ended(state, self.record.entry.name, self.cancel)
 
     def is_listening(self) -> bool:
         return self.state.listening
@@ -134,7 +134,7 @@ class ThreadAcquisition(Acquisition):
         return claim.bound.acquire(claim, join, timeout_seconds)
 
     def prepare_to_sleep(self, claim: Claim) -> None:
-        entry = self.settings.entry
+        entry = self.record.entry
         if is_service_thread():
             raise WouldDeadlockError(
                 f"can't wait for lock {entry.name!r} in a background thread of fencedlock, because "
@@ -216,24 +216,24 @@ def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -
     raise_if_client_closed(state, name)
 
 
-def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> None:
+def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None:
     """End a hold at its outermost release.
 
     If the server does not respond, the heartbeat retries the release and no error is raised.
 
     Args:
-        settings: The lock.
+        record: The lock.
         hold: The hold to end.
         keep_seconds: How long the lock stays closed to everybody afterwards.
 
     Raises:
         LockLostError: The lease had already ended.
     """
-    state = settings.state
-    name = settings.entry.name
+    state = record.state
+    name = record.entry.name
     is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
     if is_doubtful and release_lost(state, hold):
-        raise_unless_none(settings.error_of_release(hold))
+        raise_unless_none(record.error_of_release(hold))
         return
     in_progress = this_thread.owner.in_progress
     # Interrupts: no call.
@@ -255,7 +255,7 @@ def release(settings: HandleSettings, hold: Hold, keep_seconds: float = 0.0) -> 
         elif name in in_progress:
             del in_progress[name]
     if hold.state is _LOST:
-        raise_unless_none(settings.error_of_release(hold))
+        raise_unless_none(record.error_of_release(hold))
 
 
 def _end_interrupted(state: ClientState, interrupted: HasClaim) -> None:

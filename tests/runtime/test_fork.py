@@ -97,7 +97,7 @@ from fencedlock._platform.interrupts import is_owned
 from tests.support.interrupts import Interrupt, TimeLimit
 
 for number in itertools.count(1):
-    process.initialized[0] = 0  # as after a fork from C
+    process.not_forked[0] = 0  # as after a fork from C
     interrupt = Interrupt(number, TimeLimit)
     with contextlib.suppress(TimeLimit):
         interrupt.run(process.reset_if_forked)

@@ -28,7 +28,7 @@ from fencedlock._core.failures import record_attempt, with_reason
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
-from fencedlock._platform.process import initialized
+from fencedlock._platform.process import not_forked
 from fencedlock._platform.sockets import make_poll, poll_within
 from fencedlock._platform.waits import wait_in_slices
 from fencedlock.errors import BackendError, BackendUnavailableError
@@ -332,7 +332,7 @@ class Connection:
     def close(self) -> None:
         """Close the connection, without waiting for the server."""
         self.is_usable = False
-        if initialized[0]:
+        if not_forked[0]:
             with self._mutex:
                 self._pgconn.finish()
 

@@ -33,7 +33,7 @@ from fencedlock._platform.interrupts import (
     raised_by_handler,
     wait_without_mutexes,
 )
-from fencedlock._platform.process import initialized, reset_if_forked
+from fencedlock._platform.process import not_forked, reset_if_forked
 from fencedlock._platform.sockets import is_plain, readable_among
 from fencedlock._platform.threads import Outcome, is_service_thread, run_in_background
 from fencedlock._platform.wakeup import Wakeup
@@ -213,7 +213,7 @@ class Connections:
         Return None if there is no such connection, or if polling its socket can't show that a reply
         has arrived. The caller sends one command, and then calls :meth:`take_line`.
         """
-        wire = self._take_idle() if initialized[0] else None
+        wire = self._take_idle() if not_forked[0] else None
         if wire is None:
             return None
         if now - wire.used_at > STALE_SECONDS or not is_plain(wire.sock):
@@ -284,7 +284,7 @@ class Connections:
         Raises:
             BackendUnavailableError: The last attempt got no reply.
         """
-        if not initialized[0]:
+        if not not_forked[0]:
             reset_if_forked()
         sent = 0
         began_at = now

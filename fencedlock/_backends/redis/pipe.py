@@ -32,7 +32,7 @@ from fencedlock._platform.interrupts import (
     raise_if_handlers,
     raised_by_handler,
 )
-from fencedlock._platform.process import initialized
+from fencedlock._platform.process import not_forked
 from fencedlock._platform.readiness import Readiness
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -229,7 +229,7 @@ class Pipe:
         self._closed = True
         if in_loop and self._timer is not None:
             self._timer.cancel()
-        if initialized[0]:  # A forked child must not repeat the requests of its parent.
+        if not_forked[0]:  # A forked child must not repeat the requests of its parent.
             self._send_without_loop()
         self._leave(in_loop=in_loop)
         if self._opening is not None:  # The loop may end before it receives that connection.

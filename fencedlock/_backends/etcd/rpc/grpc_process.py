@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import is_patched_by_gevent
 from fencedlock._platform.interrupts import Event, make_mutex
-from fencedlock._platform.process import FORK_ADVICE, around_fork, in_child, initialized
+from fencedlock._platform.process import FORK_ADVICE, around_fork, in_child, not_forked
 from fencedlock._platform.threads import SharedWeakSet
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
@@ -286,7 +286,7 @@ class Core:
 
     def before_fork(self) -> None:
         """Close all channels, and wait for gRPC Core to shut down."""
-        if self.is_used and not initialized[0]:
+        if self.is_used and not not_forked[0]:
             return  # C code has forked this process, so the channels are those of its parent.
         self._forking_threads.add(threading.get_ident())
         for forkable in self._forkables:

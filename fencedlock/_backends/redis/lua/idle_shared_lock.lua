@@ -20,7 +20,7 @@ local function forget_idle_shared_lock()
   if living_waiters()[1] then
     return false
   end
-  call('HDEL', lock, 'kind', 'pool', 'readers', 'full')
+  call('HDEL', lock, 'kind', 'summary', 'readers', 'full')
   for _, hold in ipairs(expired) do
     call('HDEL', lock, hold.field)
     if hold.is_writer then

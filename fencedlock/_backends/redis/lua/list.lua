@@ -12,7 +12,7 @@ local used = { found[1] }
 for _, key in ipairs(found[2]) do
   -- A released lock has two fields, and counting them takes half as long as reading any.
   if string.sub(key, -1) == '}' and redis.pcall('HLEN', key) ~= 2 then
-    local held = redis.pcall('HMGET', key, 'owner', 'token', 'holder', 'beat', 'pool', 'format')
+    local held = redis.pcall('HMGET', key, 'owner', 'token', 'holder', 'beat', 'summary', 'format')
     -- A lock in a newer format may be in use, and inspect.lua reports the error.
     local is_newer = held[6] and held[6] ~= '1'
     if is_newer or held[1] and left_of_lease(held[2], held[3], held[4]) > 0

@@ -13,7 +13,7 @@ from fencedlock._runtime.loss import error_of_release, report_lost
 from fencedlock.errors import LockLostError
 
 
-class HandleSettings:
+class HandleRecord:
     """The settings of the handle of one lock object, and the holds that it has acquired.
 
     They are kept in a separate object because handles have several classes, and CPython slows down
@@ -99,7 +99,7 @@ class HandleSettings:
                     self.superseded.pop(acquirer_id, None)
             self.superseded[previous.acquirer.id] = previous
 
-    def inherit(self, former: HandleSettings) -> None:
+    def inherit(self, former: HandleRecord) -> None:
         """Take over the holds that the handle remembers from the client that it used before."""
         self.latest = former.latest
         self.superseded = former.superseded
