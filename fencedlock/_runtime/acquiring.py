@@ -320,6 +320,7 @@ class Acquisition(ABC):
         while True:
             until = max(give_up_at, asked_at + MIN_REQUEST_SECONDS)
             seconds = min(until - asked_at, self.record.request_seconds)
+            allowed_seconds = seconds  # Subscribing may use up a part of it.
             existed_before = claim.may_exist
             try:
                 if join and not self.is_listening():
@@ -333,7 +334,7 @@ class Acquisition(ABC):
             except (BackendError, ConfigurationError) as error:
                 if not was_sent(error):
                     claim.not_sent(existed_before=existed_before)
-                attempt = Attempt(asked_at, seconds, now_seconds())
+                attempt = Attempt(asked_at, allowed_seconds, now_seconds())
                 may_retry = isinstance(error, BackendUnavailableError) and not is_final(error)
                 is_first_failure = may_retry and retries is None
                 if is_first_failure and not has_stalled and state.stalls.has_hit(error, attempt):

@@ -25,7 +25,7 @@ from fencedlock._core.retries import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import FencedLockError
 
-RECOVERY_SECONDS = 2.0
+RECOVERY_SECONDS = 4.0
 """For how long a stall can still make requests time out, because all callers reconnect at once."""
 
 SAMPLE_SECONDS = 1.0
@@ -119,14 +119,14 @@ class Pause(NamedTuple):
         return min(self.seconds, self.ended_at - at)
 
     def __str__(self) -> str:
-        length = f"for at least {math.floor(self.seconds)} s"
+        seconds = math.floor(self.seconds)
         if self.load.can_delay_by(self.seconds):
             return (
-                f"this process was paused or overloaded {length} ({self.load}). "
+                f"this process was paused or overloaded for at least {seconds} s ({self.load}). "
                 "Likely causes: too many threads that compute, a garbage collection, or C code "
                 "that held the GIL"
             )
-        return f"this process was paused {length}. {CAUSES_OF_PAUSES}"
+        return f"this process was paused for at least {seconds} s. {CAUSES_OF_PAUSES}"
 
 
 class _LateCaller(NamedTuple):
