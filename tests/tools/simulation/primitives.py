@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -300,6 +301,8 @@ TIME = SimpleNamespace(
     monotonic=now_seconds,
     perf_counter=now_seconds,
     process_time=lambda: 0.0,
+    gmtime=time.gmtime,
+    strftime=time.strftime,
 )
 _RANDOM = SimpleNamespace(
     uniform=lambda least, most: here().rng.uniform(least, most), Random=random.Random
