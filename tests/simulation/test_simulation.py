@@ -29,7 +29,7 @@ MAX_PLANT_RUNS = 100
 FIRST_SEEDS = {
     "depth of another": "81",
     "release of any hold": "16",
-    "renewal from the answer": "69",
+    "renewal from the answer": "502",
 }
 """The first seed for bugs that show up in only one of dozens of runs. The default is 1.
 
