@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from fencedlock._core.retries import STALL_SECONDS
 from fencedlock._runtime.acquiring import AFTER_STALL_SECONDS
 from tests.tools.faults.history import (
     FAIL,
@@ -685,7 +686,7 @@ def timeouts(history: History, bounds: Bounds) -> Found:
     """An acquire with a timeout returns in time, whatever happens.
 
     Only the time does not count in which the caller was frozen, or blocked by the application.
-    After such a stall, the caller may repeat its request (decision 52).
+    After a long stall, the caller may repeat its request (decision 52).
     """
     blocks = _blocks(history)
     for operation in history.operations:
@@ -705,7 +706,7 @@ def timeouts(history: History, bounds: Bounds) -> Found:
         own = [each for each in blocks[process_of(who)] if who in each.given["contenders"]]
         frozen_seconds = _frozen_seconds(history, who, invoked, returned)
         excused_seconds = frozen_seconds + _blocked_seconds(own, invoked, returned)
-        if excused_seconds:
+        if excused_seconds > STALL_SECONDS:
             excused_seconds += AFTER_STALL_SECONDS
         if late > excused_seconds:
             yield (
