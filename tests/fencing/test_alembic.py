@@ -23,6 +23,7 @@ from fencedlock.contrib.alembic import ignore_lock_tables
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from fencedlock.fencing.sqlalchemy import SQLAlchemyFence
 from tests.fencing.stores import Database, sqlalchemy_url
+from tests.support.databases import USES_MYSQL
 
 DRIVERS = {"postgresql": "psycopg", "sqlite": "pysqlite", "mysql": "pymysql"}
 CONVENTION = {"pk": "pk_%(table_name)s", "ix": "ix_%(column_0_label)s"}
@@ -34,6 +35,8 @@ on_postgresql = pytest.mark.parametrize("db", ["postgresql"], indirect=True)
 def db(
     request: pytest.FixtureRequest, new_database: Callable[[str], Database]
 ) -> Iterator[Connection]:
+    if request.param == "mariadb" and USES_MYSQL:
+        pytest.skip("SQLAlchemy's dialect for MariaDB refuses MySQL")
     kind = request.param.replace("mariadb", "mysql")
     url = sqlalchemy_url(kind, new_database(kind), DRIVERS[kind])
     engine = sa.create_engine(url.set(drivername=f"{request.param}+{DRIVERS[kind]}"))

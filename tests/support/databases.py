@@ -25,7 +25,11 @@ from tests.support.postgresql_programs import (
     run,
     server_folder,
 )
+from tests.support.server_programs import supplied_program
 from tests.support.servers import LOGS, free_port, start_server
+
+USES_MYSQL = os.environ.get("FENCEDLOCK_MYSQL") == "1"
+"""True if databases of the kind ``mysql`` are on MySQL instead of MariaDB."""
 
 
 class DatabaseServer:
@@ -99,26 +103,11 @@ class PostgreSQLServer(DatabaseServer):
         shutil.rmtree(self.folder)
 
 
-class MariaDBServer(DatabaseServer):
-    """MariaDB from the system's packages."""
+class _MySQLLikeServer(DatabaseServer):
+    """What MySQL and MariaDB have in common."""
 
-    def __init__(self, folder: Path, *options: str, user: str | None = None) -> None:
-        super().__init__(folder)
-        install, server = shutil.which("mariadb-install-db"), shutil.which("mariadbd")
-        if install is None or server is None:
-            pytest.skip(
-                "the system has no mariadbd: install its package mariadb-server to test with it"
-            )
-        user = user or getpass.getuser()
-        made = [
-            install,
-            "--no-defaults",
-            f"--datadir={folder}/data",
-            f"--user={user}",
-            "--auth-root-authentication-method=normal",
-            "--skip-test-db",
-        ]
-        subprocess.run(made, check=True, capture_output=True)
+    def _start(self, server: str, user: str, *options: str) -> None:
+        folder = self.folder
         self.socket = str(folder / "s")
         command = [
             server,
@@ -133,13 +122,12 @@ class MariaDBServer(DatabaseServer):
         quick = [
             "--innodb-flush-log-at-trx-commit=0",
             "--innodb-buffer-pool-size=16M",
-            "--innodb-log-file-size=8M",
         ]
         self._process = start_server([*command, *quick, *options], folder / "log", cwd=folder)
         while not self._answers():
             if self._process.poll() is not None:
                 raise RuntimeError(
-                    f"mariadbd does not start: {(folder / 'log').read_text()[-2000:]}"
+                    f"{server} does not start: {(folder / 'log').read_text()[-2000:]}"
                 )
             time.sleep(0.01)
 
@@ -160,6 +148,43 @@ class MariaDBServer(DatabaseServer):
     def stop(self) -> None:
         self._process.kill()
         self._process.wait()
+
+
+class MariaDBServer(_MySQLLikeServer):
+    """MariaDB from the system's packages."""
+
+    def __init__(self, folder: Path, *options: str, user: str | None = None) -> None:
+        super().__init__(folder)
+        install, server = shutil.which("mariadb-install-db"), shutil.which("mariadbd")
+        if install is None or server is None:
+            pytest.skip(
+                "the system has no mariadbd: install its package mariadb-server to test with it"
+            )
+        user = user or getpass.getuser()
+        made = [
+            install,
+            "--no-defaults",
+            f"--datadir={folder}/data",
+            f"--user={user}",
+            "--auth-root-authentication-method=normal",
+            "--skip-test-db",
+        ]
+        subprocess.run(made, check=True, capture_output=True)
+        self._start(server, user, "--innodb-log-file-size=8M", *options)
+
+
+class MySQLServer(_MySQLLikeServer):
+    """MySQL from ``FENCEDLOCK_PROGRAMS``."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        server = supplied_program("mysql", "mysqld") or pytest.fail(
+            "FENCEDLOCK_PROGRAMS has no MySQL: set it to the output of .ci/servers --mysql"
+        )
+        user = getpass.getuser()
+        made = [server, "--no-defaults", "--initialize-insecure", f"--datadir={folder}/data"]
+        subprocess.run([*made, f"--user={user}"], check=True, capture_output=True)
+        self._start(server, user, "--mysqlx=OFF", "--sync-binlog=0")
 
 
 class _TCPServer(DatabaseServer):
@@ -247,7 +272,7 @@ def s3_client(port: int | str, attempts: int = 2) -> Any:
 
 DATABASE_SERVERS: dict[str, type[DatabaseServer]] = {
     "postgresql": PostgreSQLServer,
-    "mysql": MariaDBServer,
+    "mysql": MySQLServer if USES_MYSQL else MariaDBServer,
     "mongodb": MongoServer,
     "s3": S3Server,
 }
