@@ -207,12 +207,16 @@ class Gate:
         self.closes = False
         self.reached = threading.Event()
         self.opened = threading.Event()
+        self.error: Exception | None = None
+        """What the blocked handshake fails with when the gate opens."""
 
     def get_credentials(self) -> tuple[str, str]:
         if self.closes:
             self.closes = False
             self.reached.set()
             self.opened.wait(120)
+            if self.error is not None:
+                raise self.error
         return "default", "any"
 
 
@@ -286,6 +290,30 @@ def test_a_caller_that_times_out_behind_a_handshake_does_not_blame_the_address(
         fencedlock.Lock("x", client=gated).acquire(timeout=0.01)
     assert "address" not in str(caught.value)
     assert "firewall" not in str(caught.value)
+
+
+def test_a_task_does_not_fail_with_a_handshake_whose_time_was_up_before_its_request(
+    server: RedisServer, gate: Gate, connect: Connect
+) -> None:
+    """After a pause, a request is repeated before the thread of the old handshake has run."""
+    timeout_seconds = 2
+
+    async def main(client: fencedlock.Client) -> None:
+        lock = fencedlock.asyncio.Lock("after a pause", client=client)
+        gate.closes = True
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            await lock.acquire(blocking=False)
+        assert gate.reached.wait(60)
+        await asyncio.sleep(timeout_seconds)  # The time of the handshake runs out.
+        gate.error = TimeoutError("timed out")
+        asyncio.get_running_loop().call_soon(gate.opened.set)
+        assert await lock.acquire(blocking=False)
+        await lock.release()
+
+    with server.client(credential_provider=gate) as own:
+        client = connect(own, socket_timeout=timeout_seconds)
+        client.ping()
+        asyncio.run(main(client))
 
 
 def test_several_connections_to_a_distant_server_are_opened_at_a_time(

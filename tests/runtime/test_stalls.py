@@ -57,15 +57,10 @@ class TestPauseDuringRequests:
         finally:
             program.kill()
 
-    def test_no_waiting_call_fails_if_the_server_works(
-        self, paused: Program, server: LockServer
-    ) -> None:
+    def test_no_call_fails_if_the_server_works(self, paused: Program, server: LockServer) -> None:
         server.thaw()
         paused.process.send_signal(signal.SIGCONT)
-        for error in filter(None, json.loads(paused.hear())):
-            # A non-blocking call gets only one repeat, which can time out as well.
-            assert error.startswith(("lock 'in_task/0'", "lock 'in_thread/0'"))
-            assert "this process was paused" in error
+        assert set(json.loads(paused.hear())) == {""}
 
     def test_the_errors_name_both_causes_if_the_server_stays_silent(self, paused: Program) -> None:
         paused.process.send_signal(signal.SIGCONT)

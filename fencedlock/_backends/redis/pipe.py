@@ -181,6 +181,8 @@ class Pipe:
         self._pending: Callable[[], int] | None = None
         self._opening: Future[Wire] | None = None
         """The connection that a worker thread is opening, until the loop takes it over."""
+        self._opening_until = 0.0
+        """The local time at which that handshake times out."""
         self._in_flight: deque[Request] = deque()
         """The requests that were sent on the current connection and have no reply yet."""
         self._backlog: deque[Request] = deque()
@@ -402,6 +404,7 @@ class Pipe:
     def _open(self) -> None:
         if self._opening is not None or self._closed:
             return
+        self._opening_until = now_seconds() + self._silence_seconds
         try:  # The handshake may outlast these requests, and then serves later ones.
             self._opening = self._threads.submit(
                 self._connections.open_dedicated, self._silence_seconds
@@ -426,7 +429,7 @@ class Pipe:
         if self._closed:
             return
         if error is not None:
-            self._fail(self._backlog, error)
+            self._handshake_failed(error)
             return
         wire = opened.result()
         try:
@@ -449,6 +452,19 @@ class Pipe:
             if self._backlog[0].is_open:
                 self._send(self._backlog[0])
             self._backlog.popleft()
+
+    def _handshake_failed(self, error: BaseException) -> None:
+        """Fail the waiting requests, except for those that came after the handshake's timeout.
+
+        After a pause of the process, a request can be repeated before the worker thread has noticed
+        that timeout. That failure says nothing about the server, so a new handshake begins.
+        """
+        until = self._opening_until
+        failed = deque(each for each in self._backlog if each.asked_at < until)
+        self._backlog = deque(each for each in self._backlog if each.asked_at >= until)
+        self._fail(failed, error)
+        if self._backlog:
+            self._open()
 
     def _cut(self, wire: Wire | None, error: BaseException) -> None:
         """Close the connection after an error, and retry the requests that were sent only once."""
