@@ -92,13 +92,23 @@ class Hosts:
             BackendError: No host is a primary that can be reached.
             ConfigurationError: The target can't be resolved.
         """
+        return self._connect(self._failures, was_reached=was_reached)
+
+    def connect_for_listening(self) -> Connection:
+        """Like :meth:`connect`, but take any failure for an outage, and do not tell callers of it.
+
+        Its words would replace the advice to check an address that has never worked.
+        """
+        return self._connect({}, was_reached=True)
+
+    def _connect(self, failures: dict[str, str], *, was_reached: bool) -> Connection:
         self.resolve()
         if not self.are_several:
             return Connection.open(
                 self._order[0], self._timeout_seconds, self.progress, was_reached=was_reached
             )
-        connection = self._race(was_reached=was_reached)
-        self._failures = {}
+        connection = self._race(failures, was_reached=was_reached)
+        self._failures = {}  # A new dict, because the other attempts of the race may still fail.
         host = connection.target
         previous = self._current
         self._current = host
@@ -130,9 +140,8 @@ class Hosts:
     def _others(self, host: Target) -> list[Target]:
         return [each for each in self._order if each is not host]
 
-    def _race(self, *, was_reached: bool) -> Connection:
+    def _race(self, failures: dict[str, str], *, was_reached: bool) -> Connection:
         attempts: list[Future[_Outcome]] = []
-        failures = self._failures  # An attempt that fails after the race must not be remembered.
 
         def run(host: Target, future: Future[_Outcome]) -> None:
             outcome = self._try(host, was_reached=was_reached)

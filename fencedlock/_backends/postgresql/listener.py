@@ -127,7 +127,7 @@ class Listening:
             count = self._settings.max_connections
             return f"max_connections={count} leaves no connection for notifications"
         try:
-            with closing(self._connect()) as connection:
+            with closing(self._hosts.connect_for_listening()) as connection:
                 self._subscribe(connection)
         except BackendError as error:
             return str(error)
@@ -196,7 +196,7 @@ class Listening:
             logger.log(level, "waiters poll, so hand-offs are slower: %s", error)
 
     def _listen(self) -> None:
-        with closing(self._connect()) as connection:
+        with closing(self._hosts.connect_for_listening()) as connection:
             self._connection = connection
             if self._closed.is_set():  # close() may have missed this connection.
                 return
@@ -215,9 +215,6 @@ class Listening:
         listener = self._listener
         if has_changed and listener is not None and not self._closed.is_set():
             listener.reconnected()  # The keepalives tell the server about the change.
-
-    def _connect(self) -> Connection:
-        return self._hosts.connect(was_reached=True)
 
     def _query(self, connection: Connection, sql: str) -> list[str]:
         return connection.query(OWN_PATH + sql, now_seconds() + self._timeout_seconds)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from urllib.parse import quote
@@ -162,6 +163,18 @@ def test_tls_works_and_wrong_tls_options_are_reported(
 def test_a_closed_port_is_reported_as_a_wrong_address(assert_told: AssertTold) -> None:
     url = f"postgresql://joe:{SECRET}@127.0.0.1:{free_port()},127.0.0.1:{free_port()}/db"
     assert_told(url, r"127\.0\.0\.1.*check the address")
+
+
+def test_a_failure_of_the_listener_does_not_hide_the_advice_to_check_the_address(
+    connect: Connect,
+) -> None:
+    """The listener connects concurrently, and takes each of its own failures for an outage."""
+    client = connect(f"postgresql://127.0.0.1:{free_port()},127.0.0.1:{free_port()}/db")
+    with pytest.raises(fencedlock.BackendUnavailableError):
+        client.ping()
+    client._state.listen(60)
+    hosts = client._state.backend._server._hosts  # type: ignore[attr-defined]
+    assert re.search("refused.*check the address", str(hosts.timeout_error(was_reached=False)))
 
 
 def test_a_missing_socket_is_reported_as_a_wrong_address(assert_told: AssertTold) -> None:
