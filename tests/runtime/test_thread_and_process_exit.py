@@ -24,8 +24,9 @@ def test_the_lock_of_an_exited_thread_expires_and_is_reported_lost(
     server: LockServer, connect: Connect, name: str
 ) -> None:
     lost: list[tuple[str, str]] = []
+    # The lease must outlast the check below, also on a busy machine.
     client = connect(
-        server.url, ttl=TTL_SECONDS, on_lost=lambda lock, reason: lost.append((lock.name, reason))
+        server.url, ttl=4, on_lost=lambda lock, reason: lost.append((lock.name, reason))
     )
     lock = fencedlock.RLock(name, client=client)
     thread = threading.Thread(target=lock.acquire)
