@@ -11,6 +11,8 @@ import pytest
 import fencedlock
 from tests.contract.contract_helpers import in_thread
 from tests.support.contenders import Contender
+from tests.support.executors import UnrelatedThreads
+from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import collect_garbage, eventually
 
@@ -67,6 +69,41 @@ def test_a_second_acquire_waits_until_somebody_releases(
     waiter.join()
     assert lock.token > first
     lock.release()
+
+
+@pytest.mark.parametrize("server_kind", ["valkey", "memory"])
+def test_a_with_block_reports_a_loss_that_another_thread_has_already_released(
+    backend: LockServer, connect: Connect, name: str
+) -> None:
+    client = connect(backend.url, ttl=600)
+    lock = fencedlock.Lock(name, client=client)
+    with pytest.raises(fencedlock.LockLostError), lock as lost:
+        client.force_release(name)
+        with pytest.raises(fencedlock.LockLostError):
+            lock.renew()
+        with pytest.raises(fencedlock.LockLostError):
+            in_thread(lock.release)
+        in_thread(lock.acquire)
+    assert lock.token > lost
+    assert client.inspect(name).token_number == int(lock.token)
+    lock.release()
+
+
+@pytest.mark.parametrize("server_kind", ["valkey", "memory"])
+def test_each_thread_that_has_lost_a_lock_object_gets_an_error_from_its_release(
+    backend: LockServer, connect: Connect, name: str
+) -> None:
+    client = connect(backend.url, ttl=600)
+    lock = fencedlock.Lock(name, client=client)
+    with UnrelatedThreads(1) as first, UnrelatedThreads(1) as second:
+        for thread in (first, second):
+            assert thread.submit(lock.acquire, timeout=60).result()
+            client.force_release(name)
+        with lock as token:
+            for thread in (first, second):
+                with pytest.raises(fencedlock.LockLostError):
+                    thread.submit(lock.release).result(60)
+            assert client.inspect(name).token_number == int(token)
 
 
 def test_a_garbage_collected_lock_is_released(

@@ -53,6 +53,17 @@ def test_downgrade_goes_ahead_of_a_waiting_writer(client: Client, name: str, que
     assert is_free(client, name)
 
 
+@pytest.mark.parametrize("server_kind", ["memory"])
+def test_a_nested_writer_cannot_downgrade(client: Client, name: str) -> None:
+    rw = fencedlock.RWLock(name, client=client)
+    with rw.write as token:
+        with rw.write, pytest.raises(fencedlock.ConfigurationError, match="more than once"):
+            rw.downgrade()
+        assert rw.write.token == token
+        assert not rw.read.owned()
+    assert is_free(client, name)
+
+
 def test_downgrade_through_another_object_returns_a_greater_token(
     client: Client, name: str
 ) -> None:

@@ -21,8 +21,10 @@ from fencedlock._platform.log import logger
 from fencedlock._platform.thread_pool import ThreadPool
 from fencedlock._platform.threads import Worker
 from fencedlock._runtime.client_state import all_states
+from tests.support.fixture_types import Connect
 from tests.support.interrupts import Interrupt, TimeLimit
-from tests.support.waiting import eventually
+from tests.support.servers import RedisServer
+from tests.support.waiting import eventually, is_free
 
 
 def test_a_worker_runs_once_when_an_interrupted_start_is_retried() -> None:
@@ -155,6 +157,24 @@ def test_a_forked_child_does_not_wait_for_its_parents_starting_threads(
     late.may_begin.set()
     threads.wait_for_starting_threads()
     assert not threads._starting
+
+
+def test_acquire_fails_and_frees_the_lock_if_the_heartbeat_cannot_start(
+    server: RedisServer, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    def refuse() -> None:
+        raise RuntimeError("can't start new thread")
+
+    client = connect(server.url, ttl=600)
+    lock = fencedlock.RLock(name, client=client)
+    with monkeypatch.context() as patched:
+        patched.setattr(client._state.scheduler._worker, "start", refuse)
+        with pytest.raises(RuntimeError, match="can't start new thread"):
+            lock.acquire()
+        assert not lock.owned()
+        assert is_free(client, name)
+    with lock:
+        assert client._state.scheduler.started
 
 
 def test_a_thread_pool_stays_usable_after_an_interrupted_begin() -> None:

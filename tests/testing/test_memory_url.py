@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import pickle
+import queue
 import subprocess
 import sys
+import threading
 
 import pytest
 
 import fencedlock
 from fencedlock._backends.memory import store
+from fencedlock._base.handle import handle_of
 from tests.support.fixture_types import Connect
+from tests.support.waiting import eventually
 
 
 def test_memory_needs_no_thread_and_no_heavy_import() -> None:
@@ -31,6 +35,29 @@ def test_a_memory_lock_cannot_be_unpickled_in_another_process(connect: Connect) 
     lock = pickle.dumps(fencedlock.RLock("x", client=connect("memory://")))
     said = subprocess.run(command, input=lock, capture_output=True).stderr
     assert b"can't be passed to another process" in said
+
+
+@pytest.mark.parametrize("lock_delay", [0, 600])
+def test_the_lock_of_an_ended_thread_is_lost_and_is_free_after_the_lock_delay(
+    lock_delay: int, connect: Connect, name: str
+) -> None:
+    reasons = queue.Queue[str]()
+    client = connect("memory://", ttl=600, lock_delay=lock_delay, namespace=name)
+    lock = fencedlock.RLock("x", client=client, on_lost=lambda _, reason: reasons.put(reason))
+    holder = threading.Thread(target=lock.acquire)
+    holder.start()
+    holder.join()
+    (hold,) = handle_of(lock).record.entry.holds.values()
+    eventually(lambda: not hold.owner.alive())
+
+    successor = fencedlock.RLock("x", client=connect("memory://", namespace=name))
+    if lock_delay:
+        assert not successor.acquire(blocking=False)
+    else:
+        assert successor.acquire(blocking=False)
+        assert successor.abandoned
+        successor.release()
+    assert "thread ended without a release" in reasons.get(timeout=60)
 
 
 def test_a_store_forgets_idle_names_and_nothing_else(
