@@ -106,6 +106,12 @@ def test_deleting_the_key_clears_a_stale_lock(cls: type, locks: Locks, raw: Any)
     assert following.owned()
 
 
+def test_native_locks_reject_fakeredis() -> None:
+    """Each process would have its own server, and so its own holder."""
+    with pytest.raises(fencedlock.ConfigurationError, match="fakeredis keeps its data inside"):
+        fencedlock.connect(fakeredis.FakeRedis())
+
+
 @each_of(*DROP_INS)
 def test_drop_ins_work_on_fakeredis(cls: type, locks: Locks) -> None:
     pytest.importorskip("lupa")

@@ -20,6 +20,7 @@ import fencedlock
 from fencedlock._backends.redis import pipe as pipe_module
 from fencedlock._backends.redis.pipe import Pipe
 from fencedlock._core.claims import Claim
+from fencedlock._core.responses import Gone
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.loop_session import session_of
 from fencedlock._runtime.owners import current_owner
@@ -381,6 +382,20 @@ def test_a_late_acquire_is_not_executed(
         assert not await RLock(name, client=client).locked()
 
     run(main)
+
+
+def test_a_closed_claim_does_not_take_the_lock(client: fencedlock.Client, name: str) -> None:
+    """A closing client has already withdrawn the claim, so nobody would release its grant."""
+
+    async def main() -> None:
+        session = session_of(client._state)
+        bound = client._state.backend.bind_lock(name)
+        claim = Claim(f"{session.client_id}/1/1", bound, current_owner(), 3600, True, True)
+        claim.close()
+        assert isinstance(await session.calls.acquire(claim, False, 60), Gone)
+
+    run(main)
+    assert not client.inspect(name).locked
 
 
 def test_fragmented_responses_are_reassembled(wire: Proxy, connect: Connect, name: str) -> None:

@@ -26,11 +26,12 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import is_owned
 from fencedlock._platform.sockets import make_poll
 from fencedlock._platform.wakeup import Wakeup
+from tests.backends.redis.redis_helpers import nodes_of
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.interrupts import Handler, Interrupt, TimeLimit
 from tests.support.proxy import HOLD, HOLD_AND_CUT
-from tests.support.servers import RedisServer
+from tests.support.servers import RedisServer, any_redis_server
 from tests.support.waiting import eventually, queue_up
 
 
@@ -103,25 +104,40 @@ time.sleep(60)
 """
 
 
+@pytest.mark.parametrize(
+    "server_kind",
+    [
+        any_redis_server(),
+        *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("cluster", "quorum")),
+    ],
+)
 def test_a_forked_child_does_not_keep_its_dead_parents_subscriber(
-    server: RedisServer, client: fencedlock.Client, name: str
+    backend: RedisServer, connect: Connect, name: str
 ) -> None:
+    def subscriptions(channel: str) -> int:
+        count = 0
+        for node in nodes_of(backend):
+            with node.node_client() as raw:
+                count += raw.pubsub_numsub(channel)[0][1]
+        return count
+
+    client = connect(backend.url)
     with fencedlock.FairLock(name, client=client):
-        command = [sys.executable, "-W", "ignore", "-c", FORKING, server.url, name]
+        command = [sys.executable, "-W", "ignore", "-c", FORKING, backend.url, name]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         ) as parent:
             assert parent.stdin is not None
             assert parent.stdout is not None
             (waiter,) = eventually(lambda: client.inspect(name).waiters)
+            channel = f"fencedlock:inbox:{waiter.acquisition_id.partition('/')[0]}"
+            eventually(lambda: subscriptions(channel) == len(backend.parts))
             parent.stdin.write("fork\n")
             parent.stdin.flush()
             child = int(parent.stdout.readline())
             parent.kill()
         try:
-            channel = f"fencedlock:inbox:{waiter.acquisition_id.partition('/')[0]}"
-            with server.client() as raw:
-                eventually(lambda: raw.pubsub_numsub(channel)[0][1] == 0)
+            eventually(lambda: not subscriptions(channel), 45)  # The child ends after 60 s.
         finally:
             os.kill(child, signal.SIGKILL)
 
