@@ -186,11 +186,6 @@ class Gate:
             if is_inside or not self._opened.wait(give_up_at - now_seconds()):
                 raise BackendUnavailableError("the process is being forked")
 
-    @property
-    def closed(self) -> bool:
-        """True during a fork that runs Python's fork hooks. A fork by C code does not."""
-        return self._closings > 0
-
     def close(self) -> None:
         with self._mutex:
             self._closings += 1
