@@ -124,3 +124,26 @@ def test_a_caller_renews_the_lease_of_waiters_only_if_their_keepalive_is_late(
         assert is_renewed_by_a_caller(90)
     assert waiter.answer()
     assert not is_renewed_by_a_caller(90)
+
+
+@pytest.mark.usefixtures("long_waiter_leases")
+def test_a_lease_of_waiters_is_not_renewed_after_the_client_has_given_it_up(
+    backend: EtcdServer, connect: Connect, contender: NewContender, name: str
+) -> None:
+    """The client no longer withdraws the entries of that lease, so they have to expire with it."""
+    client = connect(backend.url, ttl=600)
+
+    def give_up() -> bool:  # A keepalive that is in progress may undo the assignment.
+        lease.renewed_at = now_seconds() - waiter_leases.GIVE_UP_SECONDS - 1
+        return lease.is_over(now_seconds())
+
+    waiter = contender("thread", client)
+    with fencedlock.FairLock(name, client=client):
+        queue_up(client, name, waiter)
+        before = entries_of(backend, name)[1]
+        [lease] = session_of(client).waiter_leases._by_sender.values()
+        eventually(give_up)
+        eventually(lambda: entries_of(backend, name)[1].lease != before.lease)
+        assert entries_of(backend, name)[1].created_at == before.created_at
+    assert waiter.answer()
+    waiter.ask("release", name)
