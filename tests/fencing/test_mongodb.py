@@ -42,6 +42,11 @@ def test_a_refused_update_changes_nothing(things: Any) -> None:
         fence.update(NEW, 2)
 
 
+def test_a_collection_with_unacknowledged_writes_is_rejected(things: Any) -> None:
+    with pytest.raises(ConfigurationError, match="w=0"):
+        MongoFence(things.with_options(write_concern=pymongo.WriteConcern(w=0)))
+
+
 def test_the_newer_token_wins_when_two_updates_create_a_document(things: Any) -> None:
     with ThreadPoolExecutor(2) as threads:
         for number in range(50):

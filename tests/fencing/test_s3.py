@@ -7,7 +7,7 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from botocore.exceptions import ConnectionClosedError
+from botocore.exceptions import ClientError, ConnectionClosedError
 
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
@@ -91,6 +91,24 @@ def test_a_store_that_ignores_conditional_headers_is_detected(header: str, fence
     fence._client.meta.events.register("before-sign.s3.PutObject", drop)
     with pytest.raises(fencedlock.BackendMisconfiguredError, match="ignores"):
         fence.put(OLD, b"x")
+    assert fence.get("a") == b""
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"), [(403, ClientError), (501, fencedlock.BackendMisconfiguredError)]
+)
+def test_an_error_does_not_count_as_support_for_conditional_writes(
+    status: int, expected: type[Exception], fence: S3Fence
+) -> None:
+    def fail_the_probe(params: dict[str, Any], **_: object) -> None:
+        if params["Key"].endswith(".fencedlock-probe") and "IfMatch" in params:
+            response: Any = {"Error": {}, "ResponseMetadata": {"HTTPStatusCode": status}}
+            raise ClientError(response, "PutObject")
+
+    fence._client.meta.events.register("before-parameter-build.s3.PutObject", fail_the_probe)
+    for _ in range(2):
+        with pytest.raises(expected):
+            fence.put(OLD, b"x")
     assert fence.get("a") == b""
 
 

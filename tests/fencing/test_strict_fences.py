@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -32,6 +33,25 @@ def test_a_strict_fence_rejects_a_read_before_the_check(
     with pytest.raises(ConfigurationError, match=f"used {tables} before the check"):
         store.check(NEW)
     store.rollback()
+
+
+def test_a_strict_fence_refuses_to_check_if_mysql_does_not_list_its_reads(
+    open_store: Callable[..., Store], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Other workers use the same server, so the test hides the rows instead of disabling them."""
+    store = open_store("pymysql")
+    store.fence = MySQLFence(strict=True)
+    from pymysql.cursors import Cursor
+
+    execute: Any = Cursor.execute
+
+    def hide_metadata_locks(cursor: Any, query: str, args: object = None) -> object:
+        return execute(cursor, query.replace("= CONNECTION_ID()", "= -1"), args)
+
+    monkeypatch.setattr(Cursor, "execute", hide_metadata_locks)
+    store.read()
+    with pytest.raises(ConfigurationError, match=r"needs performance_schema\.metadata_locks"):
+        store.check(NEW)
 
 
 @pytest.mark.parametrize("has_schema", [False, True])

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 import fencedlock
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._cli.main import main
+from fencedlock._core.claims import Claim
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.contenders import visit
@@ -104,6 +106,51 @@ def test_a_call_on_a_locked_row_raises_backend_unavailable(
         lock.attach(secret)
         assert_unavailable(lock.renew)
         assert_unavailable(lock.detach)
+
+
+def test_a_blocked_release_is_retried_until_the_row_is_unlocked(
+    database: Database, connect: Connect
+) -> None:
+    client = connect(database.url(), ttl=3600, socket_timeout=60)
+    lock = fencedlock.Lock("b", client=client)
+    lock.acquire()
+    with database.connect(autocommit=False) as blocker:
+        blocker.execute(BLOCKS["row"])
+        lock.release()
+        assert client.inspect("b").locked
+    eventually(lambda: is_free(client, "b"))
+
+
+def test_a_blocked_withdrawal_is_retried_until_the_row_is_unlocked(
+    database: Database, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from fencedlock._backends.postgresql.lock import PostgreSQLLock
+
+    withdraw = PostgreSQLLock.withdraw
+    refusals = []
+
+    def record(*arguments: Any) -> None:
+        try:
+            withdraw(*arguments)
+        except fencedlock.BackendError as error:
+            if not isinstance(error, fencedlock.BackendUnavailableError):
+                refusals.append(str(error))
+            raise
+
+    monkeypatch.setattr(PostgreSQLLock, "withdraw", record)
+    monkeypatch.setattr(Claim, "waiter_ttl_seconds", 600)  # so that only a withdrawal removes it
+    holder, client = (connect(database.url(), ttl=3600, socket_timeout=60) for _ in range(2))
+    lock, cancellation = fencedlock.FairLock("b", client=client), fencedlock.Cancellation()
+    with ThreadPoolExecutor(1) as threads, fencedlock.FairLock("b", client=holder):
+        waiting = threads.submit(lock.acquire, timeout=600, cancel=cancellation)
+        eventually(lambda: holder.inspect("b").waiters)
+        with database.connect(autocommit=False) as blocker:
+            blocker.execute(BLOCKS["row"])
+            cancellation.cancel()
+            assert isinstance(waiting.exception(), fencedlock.AcquireCancelledError)
+            eventually(lambda: refusals)  # An outage would delay the requests for other locks.
+            assert holder.inspect("b").waiters
+        eventually(lambda: not holder.inspect("b").waiters)
 
 
 # --- finding and terminating a blocker

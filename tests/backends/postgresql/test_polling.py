@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from typing import Any
 
 import pytest
 
@@ -108,6 +109,39 @@ def test_only_the_first_waiter_of_a_client_polls_and_it_wakes_the_next(
         assert all(wait.result() for wait in waits[1:])
         semaphore.release(3)
     assert all(first in each for each in latest_polls)
+
+
+def test_a_late_response_for_a_cancelled_waiter_does_not_stop_the_next_from_polling(
+    postgresql: PostgreSQLLockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from fencedlock._backends.postgresql.lock import PostgreSQLLock
+
+    monkeypatch.setattr(Claim, "first_keepalive_at", math.inf)
+    monkeypatch.setattr(Claim, "waiter_ttl_seconds", 600)
+    other = connect(postgresql.url, ttl=600)
+    client = connect(postgresql.url, ttl=600, max_connections=2)
+    lock = fencedlock.FairLock(name, client=client)
+    cancellation = fencedlock.Cancellation()
+    read = PostgreSQLLock.read_claim_response
+    responses = []
+
+    def record(*arguments: Any) -> object:
+        if arguments[2].startswith("waiting"):
+            responses.append(arguments)
+        return read(*arguments)
+
+    monkeypatch.setattr(PostgreSQLLock, "read_claim_response", record)
+    with ThreadPoolExecutor(1) as pool, client:
+        with fencedlock.FairLock(name, client=other):
+            cancelled = pool.submit(lock.acquire, timeout=600, cancel=cancellation)
+            eventually(lambda: responses)
+            cancellation.cancel()
+            assert isinstance(cancelled.exception(), fencedlock.AcquireCancelledError)
+            read(*responses[-1])  # as if the response to a keepalive arrived only now
+            responses.clear()
+            waiting = pool.submit(visit, lock)
+            eventually(lambda: len(responses) >= 5)
+        assert waiting.result()
 
 
 @pytest.mark.slow
