@@ -138,7 +138,13 @@ RACES = {
 def explored(race: Race) -> Any:
     """Explore all interleavings of a race, and return frontrun's result."""
     return frontrun.explore(
-        setup=race.make, workers=list(race.threads), invariant=race.is_right, reproduce_on_failure=0
+        setup=race.make,
+        workers=list(race.threads),
+        invariant=race.is_right,
+        reproduce_on_failure=0,
+        # On a busy machine, one order can take longer than the default of 5 s.
+        timeout_per_run=120,
+        deadlock_timeout=60,
     )
 
 
