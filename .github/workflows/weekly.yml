@@ -9,6 +9,11 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        # The release checks, and the parts that they leave out.
+        checks: [release, full, py315-ci readme-3.11]
     permissions:
       contents: read
     steps:
@@ -29,4 +34,4 @@ jobs:
         with:
           init-shell: none
       # The packages and the network namespaces need root.
-      - run: sudo env "PATH=$PATH" CI=true .ci/run release
+      - run: sudo env "PATH=$PATH" CI=true .ci/run ${{ matrix.checks }}

@@ -247,6 +247,7 @@ def cases() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("fault", "server_kind"), list(cases()))
+@pytest.mark.expensive(cases=6)
 def test_a_holder_is_told_if_and_only_if_its_lock_was_lost(
     fault: Callable[[Column], None], column: Column
 ) -> None:

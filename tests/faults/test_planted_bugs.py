@@ -38,6 +38,7 @@ def test_each_bug_in_sql_can_be_planted() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", NOT_SIMULATED)
+@pytest.mark.expensive(cases=2)
 def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     """Try several times, because random choices and the machine make each run different."""
     plant = PLANTS[name]

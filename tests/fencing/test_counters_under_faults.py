@@ -75,6 +75,7 @@ def behind_a_proxy(database: Database, stack: ExitStack) -> Database:
 @pytest.mark.slow
 @pytest.mark.timeout(300 + SECONDS)
 @pytest.mark.parametrize("kind", COUNTERS)
+@pytest.mark.expensive(cases=2)
 def test_no_update_is_lost(
     kind: str,
     new_database: Callable[[str], Database],

@@ -94,6 +94,7 @@ def write_and_freeze(
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_SECONDS)
 @pytest.mark.parametrize("store_name", list(STORES))
+@pytest.mark.expensive(cases=3)
 def test_no_update_is_lost_and_no_stale_update_is_accepted(
     store_name: str, open_store: Callable[..., Store], connect: Connect, server: object, name: str
 ) -> None:

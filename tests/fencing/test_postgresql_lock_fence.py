@@ -494,6 +494,7 @@ FAULTS = {
 @pytest.mark.slow
 @only_directly
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.expensive(cases=3)
 def test_a_scenario_catches_each_planted_fault(backend: PostgreSQLLockServer, fault: str) -> None:
     planted = FAULTS[fault]
     with closing(Shop(planted.planted_in(backend), planted.level)) as shop:

@@ -123,6 +123,7 @@ def check_each_place(
     "kind",
     [pytest.param(kind, marks=() if kind == "RLock" else pytest.mark.slow) for kind in STATEMENTS],
 )
+@pytest.mark.expensive(cases=2)
 def test_a_handler_that_acquires_releases_and_raises_leaves_the_depth_unchanged(
     kind: str, outer_levels: int, client: Client, name: str
 ) -> None:

@@ -188,6 +188,7 @@ CALLS = {
     ],
 )
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.expensive(cases=3)
 def test_an_interrupt_anywhere_in_a_call_propagates_and_leaks_no_lock(
     call: str, kind: type[BaseException], stage: _Stage, server: LockServer
 ) -> None:

@@ -50,6 +50,7 @@ def asked_for(backend: str, arguments: list[str]) -> Model:
     "arguments", ["", "--faults {all}", "--contenders 3", "--faults= --contenders 3"]
 )
 @pytest.mark.timeout(300 + MAX_STATES / 1000)
+@pytest.mark.expensive(cases=4)
 def test_a_bounded_search_finds_no_violation(backend: str, arguments: str) -> None:
     arguments = arguments.format(all=",".join(MODELS[backend].FAULTS))
     found = search(asked_for(backend, arguments.split()), MAX_STATES)
@@ -60,6 +61,7 @@ def test_a_bounded_search_finds_no_violation(backend: str, arguments: str) -> No
 @pytest.mark.slow
 @BACKENDS
 @pytest.mark.timeout(600)  # enough on a busy machine
+@pytest.mark.expensive(cases=1)
 def test_a_full_search_passes_with_two_contenders_and_no_faults(backend: str) -> None:
     found = search(asked_for(backend, ["--faults="]), 200_000)
     assert found.is_complete
@@ -85,6 +87,7 @@ def test_a_full_shared_lock_search_passes_with_3_contenders_and_all_faults() -> 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("faults", ["back,crash,force", "back,crash,force,cluster"])
+@pytest.mark.expensive(cases=1)
 def test_a_full_search_of_expiring_records_passes_with_2_names(faults: str) -> None:
     found = search(asked_for("redis-expiry", ["--faults", faults]), 200_000)
     assert found.is_complete
@@ -101,6 +104,7 @@ def test_a_full_etcd_search_passes_with_2_contenders_and_all_faults() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("cast", etcd_lock.CASTS, ids=", ".join)
 @pytest.mark.parametrize("fault", etcd_lock.FAULTS)
+@pytest.mark.expensive(cases=2)
 def test_a_full_etcd_search_passes_with_3_contenders_and_each_fault(
     cast: tuple[str, ...], fault: str
 ) -> None:
@@ -115,6 +119,7 @@ def test_a_full_etcd_search_passes_with_3_contenders_and_each_fault(
     ("backend", "name"),
     [(backend, name) for backend, module in MODELS.items() for name in module.RULES],
 )
+@pytest.mark.expensive(cases=8)
 def test_each_protocol_rule_prevents_its_documented_violation(backend: str, name: str) -> None:
     """Some steps cause a violation without the rule. With it, they are harmless or impossible."""
     rule = MODELS[backend].RULES[name]

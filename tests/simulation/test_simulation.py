@@ -55,6 +55,7 @@ OF_STORES = {"check after the read"}
     ],
 )
 @pytest.mark.timeout(60 * (MINUTES + 5))
+@pytest.mark.expensive(cases=2)
 def test_simulated_runs_have_no_violations(system: str, runs: str) -> None:
     done = simulation(*system.split(), *runs.split(), "--model")
     print(done.stdout)
@@ -76,6 +77,7 @@ def test_a_skipped_fault_is_not_recorded(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @SYSTEMS
+@pytest.mark.expensive(cases=1)
 def test_clock_drift_causes_no_violation(system: str) -> None:
     """Over a long lease, even the small drift that NTP allows exceeds the network latency."""
     done = simulation(
@@ -87,6 +89,7 @@ def test_clock_drift_causes_no_violation(system: str) -> None:
 
 @pytest.mark.slow
 @SYSTEMS
+@pytest.mark.expensive(cases=1)
 def test_the_same_seed_gives_the_same_history(system: str) -> None:
     """The history must not depend on the iteration order of sets."""
     first, second = (
@@ -108,6 +111,7 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
         *(("etcd", name) for name in sorted(etcd_plants.PLANTS)),
     ],
 )
+@pytest.mark.expensive(cases=4)
 def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> None:
     plant = OF_ONE_SERVER.get(name) or etcd_plants.PLANTS[name]
     seed = FIRST_SEEDS.get(name, "1")
@@ -124,6 +128,7 @@ def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> Non
 @pytest.mark.parametrize(
     "name", [name for name, plant in OF_ONE_SERVER.items() if "silent losses" in plant.rules]
 )
+@pytest.mark.expensive(cases=1)
 def test_a_silent_loss_is_found_in_at_least_half_of_twenty_seeds(name: str) -> None:
     done = simulation("redis", "--seed", "1", "--runs", "20", "--plant", name)
     found = re.search(r"(\d+) of 20 runs violate the rule 'silent losses'", done.stdout)

@@ -1,12 +1,17 @@
 """Applies the markers that depend on a test's parameters. pyproject.toml describes all markers.
 
 Tests are selected only by pytest's own means: paths, ``-m`` and ``-k``. This plugin drops the cases
-that a backend cannot run, and marks the cases that mostly repeat other cases as ``slow``, which
-leaves them to the release checks.
+that a backend cannot run, and reduces the combinations of each test's parameters in two steps:
+
+- CI tries each value once, on the main servers. All other cases are marked as ``slow``.
+- The release checks add cases for the values that are still missing, such as the other kinds of
+  server. For a test that is marked as ``expensive``, they add only a few. All other cases are also
+  marked as ``exhaustive``.
 """
 
 from __future__ import annotations
 
+import random
 from collections import defaultdict
 from pathlib import Path
 
@@ -47,11 +52,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = [item for item in items if _is_possible(item)]
     cases_by_test = defaultdict(list)
     for item in items:
-        if not item.get_closest_marker("slow"):
-            cases_by_test[item.nodeid.partition("[")[0]].append(item)
-    for cases in cases_by_test.values():
-        for case in set(cases) - set(_representative_cases(cases)):
+        cases_by_test[item.nodeid.partition("[")[0]].append(item)
+    for test, cases in cases_by_test.items():
+        for_ci = _cases_for_ci(cases)
+        for_release = _cases_for_release(test, cases, for_ci)
+        for case in set(cases) - set(for_ci):
             case.add_marker("slow")
+        for case in set(cases) - set(for_release):
+            case.add_marker("exhaustive")
 
 
 def _is_possible(case: pytest.Item) -> bool:
@@ -67,24 +75,55 @@ def _is_possible(case: pytest.Item) -> bool:
     )
 
 
-def _representative_cases(cases: list[pytest.Item]) -> list[pytest.Item]:
-    """Return a few cases of one test, in which each value of each parameter occurs at least once.
-
-    They use the main servers if possible. All cases of a test without a server are returned.
-    """
+def _cases_for_ci(cases: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases of one test that CI runs. They use the main servers if possible."""
+    cases = [case for case in cases if not case.get_closest_marker("slow")]
     cases = [case for case in cases if _values(case).get("server_kind") in MAIN_SERVERS] or cases
-    if cases[0].get_closest_marker("server_independent"):
-        cases = [case for case in cases if _server(case) in ("valkey", "redis")] or cases
-    if not {"_servers", "own_server"}.intersection(cases[0].fixturenames):  # type: ignore[attr-defined]
+    return _representative_cases(_on_relevant_servers(cases), chosen=[])
+
+
+def _cases_for_release(
+    test: str, cases: list[pytest.Item], for_ci: list[pytest.Item]
+) -> list[pytest.Item]:
+    """Return the cases of one test that the release checks run, including those of CI.
+
+    Each test has an order of its own, which is the same in every run. Otherwise all tests would
+    combine a kind of server with the same kind of contender.
+    """
+    cases = _on_relevant_servers(cases)
+    shuffled = random.Random(test).sample(cases, len(cases))
+    kept = _representative_cases(shuffled, chosen=for_ci)
+    added = [case for case in kept if case not in for_ci]
+    if expensive := cases[0].get_closest_marker("expensive"):
+        added = added[: expensive.kwargs["cases"]]
+    return for_ci + added
+
+
+def _on_relevant_servers(cases: list[pytest.Item]) -> list[pytest.Item]:
+    if cases and cases[0].get_closest_marker("server_independent"):
+        return [case for case in cases if _server(case) in ("valkey", "redis")] or cases
+    return cases
+
+
+def _representative_cases(cases: list[pytest.Item], chosen: list[pytest.Item]) -> list[pytest.Item]:
+    """Add cases to the chosen ones until each value of each parameter occurs at least once.
+
+    All cases of a test without a server are returned.
+    """
+    if not any(map(_uses_server, cases)):
         return cases
     coverage = {case: _coverage(case) for case in cases}
-    missing = set().union(*coverage.values())
-    kept = []
+    missing = set().union(*coverage.values()).difference(*map(_coverage, chosen))
+    kept = list(chosen)
     while missing:
         best = max(cases, key=lambda case: len(missing & coverage[case]))
         kept.append(best)
         missing -= coverage[best]
     return kept or cases
+
+
+def _uses_server(case: pytest.Item) -> bool:
+    return not {"_servers", "own_server"}.isdisjoint(case.fixturenames)  # type: ignore[attr-defined]
 
 
 def _coverage(case: pytest.Item) -> set[str]:

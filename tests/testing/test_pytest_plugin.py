@@ -32,6 +32,7 @@ def slow(*values: str) -> list[object]:
 
 
 @pytest.mark.parametrize("options", ["-n2", *slow("-n4", "-n4 --dist=worksteal", "-n0", "")])
+@pytest.mark.expensive(cases=1)
 def test_a_shared_fixture_is_set_up_once_and_torn_down_last(options: str, suite: Suite) -> None:
     said = suite.run(
         options,

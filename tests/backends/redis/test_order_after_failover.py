@@ -150,6 +150,7 @@ def next_holder(client: fencedlock.Client) -> str:
 
 @pytest.mark.parametrize("hold", HOLDS)
 @pytest.mark.parametrize("topology", ["address", "sentinel", "cluster", "slot"])
+@pytest.mark.expensive(cases=3)
 def test_a_waiter_that_reconnects_late_keeps_its_turn(
     topology: str, hold: str, request: pytest.FixtureRequest, connect: Connect, waiter: NewWaiter
 ) -> None:
