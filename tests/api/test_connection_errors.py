@@ -165,6 +165,21 @@ def test_tls_to_a_plaintext_server_suggests_the_doctor_command(
         fencedlock.RLock("x", client=client).acquire()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster"])
+def test_calls_that_are_shorter_than_a_handshake_learn_that_the_server_lacks_tls(
+    kind: str, server: RedisServer, connect: Connect
+) -> None:
+    client = connect(with_tls(kind, server), socket_timeout=2)
+
+    def is_told() -> bool:
+        with pytest.raises(fencedlock.BackendUnavailableError) as caught:
+            fencedlock.RLock("x", client=client).acquire(blocking=False)
+        return "fencedlock doctor" in str(caught.value)
+
+    eventually(is_told)
+
+
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster", "quorum"])
 def test_the_doctor_finds_out_that_a_server_lacks_tls(
     kind: str, server: RedisServer, capsys: pytest.CaptureFixture[str]

@@ -96,8 +96,8 @@ class Connector:
     """Creates connections with the settings of an existing redis-py or valkey-py client.
 
     Any thread that opens a connection may add to the cache ``_classes``, and any thread may write
-    ``_has_checked_time``. There is no mutex, because a race only creates an equivalent class twice,
-    or changes which connection is checked. The other fields never change.
+    ``_has_checked_time`` and ``_ignores_tls``. There is no mutex, because a race only creates an
+    equivalent class twice, or changes which connection is checked. The other fields never change.
 
     Args:
         client: The client of redis-py or valkey-py.
@@ -125,6 +125,8 @@ class Connector:
         self.progress: Progress = Progress()
         self._classes: dict[type, type] = {}
         self._has_checked_time = False
+        self._ignores_tls = False
+        """True if the server has ignored the TLS handshake of a first connection."""
         self.socket_timeout_seconds: float | None = self._pool.connection_kwargs.get(
             "socket_timeout"
         )
@@ -300,6 +302,9 @@ class Connector:
 
     def unfinished_error(self) -> BackendUnavailableError:
         """Return the error for a caller that can't wait any longer for a handshake."""
+        # A handshake in the background outlasts its caller, so only a later caller learns this.
+        if self._ignores_tls and not self._contact.is_made:
+            return as_final(self._cannot_connect(NO_HANDSHAKE))
         reason = UNFINISHED
         if self._password is not None and self._password.is_function:
             reason += ". It is also possible that the password function has not returned in time"
@@ -312,6 +317,7 @@ class Connector:
         if ours is error or meaning_of(error).meaning is not Meaning.REFUSED:
             return ours  # For example, the server has replied that it is loading its data.
         if is_silent_handshake(error):
+            self._ignores_tls = True
             return as_final(self._cannot_connect(NO_HANDSHAKE))
         if self.is_timeout(error):
             return with_reason(self._cannot_connect(NO_REPLY), "timeout")
