@@ -15,6 +15,7 @@ import frontrun
 
 from fencedlock._backends.etcd.claim_state import EntryNames, EtcdClaimState
 from fencedlock._backends.floors import Floors
+from fencedlock._platform import interrupts
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.wakeup import Wakeup
@@ -138,17 +139,14 @@ RACES = {
 def explored(race: Race) -> Any:
     """Explore all interleavings of a race, and return frontrun's result."""
     return frontrun.explore(
-        setup=race.make,
-        workers=list(race.threads),
-        invariant=race.is_right,
-        reproduce_on_failure=0,
-        # On a busy machine, one order can take longer than the default of 5 s.
-        timeout_per_run=120,
-        deadlock_timeout=60,
+        setup=race.make, workers=list(race.threads), invariant=race.is_right, reproduce_on_failure=0
     )
 
 
 def main() -> int:
+    # With the GIL, a thread polls a busy mutex, and frontrun would let it poll forever. Block
+    # instead, as on free-threaded Python.
+    interrupts._has_gil = lambda: False
     first = next(iter(RACES.values()))
     assert not explored(first._replace(make=UnguardedFloors)).property_holds
     failed = 0
