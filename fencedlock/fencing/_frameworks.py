@@ -71,8 +71,7 @@ class PortableFence(SQLFence):
         columns = tuple(map(self._quoted, ("resource", "token", "lock_name", "raised_at")))
         key, number, lock, time = columns
         update = Statement(
-            f"UPDATE {self._table} SET "
-            f"{time} = CASE WHEN {number} < :token THEN {self._now} ELSE {time} END, "
+            f"UPDATE {self._table} SET {time} = {self._now}, "
             f"{number} = :token, {lock} = :lock WHERE {key} = :resource "
             f"AND {number} <= :token AND ({lock} IS NULL OR {lock} = :lock)",
             values,

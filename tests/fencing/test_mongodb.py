@@ -116,8 +116,9 @@ def test_prune_deletes_only_the_old_documents_of_checks(things: Any) -> None:
     with things.database.client.start_session() as session:
         with session.start_transaction(), pytest.raises(ConfigurationError, match="open transa"):
             fence.prune(session, older_than=3600)
-        assert fence.prune(session, older_than=3600) == 2
-    assert set(things.distinct("_id")) == {"raised", "new", "with data", "updated", "not ours"}
+        assert fence.prune(session, older_than=3600) == 1
+    kept = {"leader", "raised", "new", "with data", "updated", "not ours"}
+    assert set(things.distinct("_id")) == kept
     with pytest.raises(StaleTokenError):
         check(fence, things, FencingToken("raised", 5))
     check(fence, things, FencingToken("leader", 5))

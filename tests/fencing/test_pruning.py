@@ -72,7 +72,7 @@ def count(store: Store) -> int:
 # --- the promise
 
 
-def test_only_rows_whose_token_has_not_risen_for_the_age_are_deleted(store: Store) -> None:
+def test_only_rows_that_were_not_checked_for_the_age_are_deleted(store: Store) -> None:
     names = ("old", "it's 100% :old \\ ü", "raised")
     assert all(is_accepted(store, lock, 5) for lock in names)
     age_all(store)
@@ -92,10 +92,12 @@ def test_the_time_of_a_check_becomes_old_by_itself(store: Store) -> None:
 
 
 def test_a_leader_that_keeps_one_token_is_never_refused(store: Store) -> None:
-    """Its row counts as old, and its next check stores the token again."""
+    """Each of its checks keeps the row, or stores the token again if the row was deleted."""
     assert is_accepted(store, "leader", 5)
     age_all(store)
     assert is_accepted(store, "leader", 5)
+    assert store.prune(older_than=DAY) == 0
+    age_all(store)
     assert not is_accepted(store, "leader", 4)
     assert store.prune(older_than=DAY) == 1
     assert is_accepted(store, "leader", 5)
@@ -396,7 +398,7 @@ def test_other_databases_are_pruned_with_standard_sql(
     assert is_accepted(store, "old/0", 1)
     assert is_accepted(store, "old/1", 2)
     assert is_accepted(store, "new", 2)
-    assert store.prune(older_than=DAY) == PAGE_ROWS + 6
+    assert store.prune(older_than=DAY) == PAGE_ROWS + 5
     assert not is_accepted(store, "old/1", 1)
     if store.database_kind == "postgresql":
         assert eventually(lambda: store.prune(older_than=0.05))

@@ -18,7 +18,7 @@ _SECONDS_PER_DAY = 24 * 3600
 class Command(BaseCommand):
     """Deletes the old rows of a fence table."""
 
-    help = "Deletes the rows of the fence table whose token has not risen for a number of days."
+    help = "Deletes the rows of the fence table that have not been checked for a number of days."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Define the options."""
