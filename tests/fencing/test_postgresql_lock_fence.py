@@ -242,6 +242,32 @@ def test_the_token_of_a_detached_lock_passes_until_the_hold_ends(shop: Shop) -> 
         shop.checked()
 
 
+def test_a_snapshot_from_before_a_handover_is_refused(shop: Shop) -> None:
+    early = shop.begin()
+    db = shop.checked()
+    shop.write(db)
+    db.execute("COMMIT")
+    shop.next.attach(shop.lock.detach())
+    if shop.level == READ_COMMITTED:
+        shop.fence.check(early, shop.token)
+        assert value(early, f"SELECT count FROM {shop.name}") == 1
+    else:
+        with pytest.raises(psycopg.errors.SerializationFailure):
+            shop.fence.check(early, shop.token)
+    assert value(shop.checked(), f"SELECT count FROM {shop.name}") == 1
+
+
+def test_attaching_waits_for_a_check_that_is_reading_the_lock(shop: Shop) -> None:
+    secret = shop.lock.detach()
+    db = shop.begin()
+    db.execute(f"SELECT FROM fencedlock.locks WHERE key = '{shop.key}' FOR KEY SHARE")
+    waits, attaching = shop.waits_for(db, lambda: shop.next.attach(secret))
+    db.execute("COMMIT")
+    assert waits
+    attaching.result()
+    assert shop.next.token == shop.token
+
+
 # --- edge cases
 
 

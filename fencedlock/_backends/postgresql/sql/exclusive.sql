@@ -100,6 +100,10 @@ RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF l.claim = r.claim THEN
         r.lease_us := greatest(r.lease_us, l.until_us - r.now_us);
+    ELSE
+        -- As in grant_v1, this fails a check with an older snapshot, which may miss the commits of
+        -- the holder that has detached. It may have to wait a moment for a check in progress.
+        PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR UPDATE;
     END IF;
     l.claim := r.claim;
     l.holder := r.holder;
