@@ -1,0 +1,290 @@
+"""After a check, a SQLAlchemy session does not write from an object that was loaded before it."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from sqlalchemy import Column, ForeignKey, Table, create_engine, select, update
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
+
+import fencedlock
+from fencedlock import ConfigurationError, FencingToken
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
+from fencedlock.fencing.sqlalchemy import SQLAlchemyFence
+from tests.fencing.stores import Database, sqlalchemy_url
+
+CHANGED_OUTSIDE = "object was loaded and changed outside of the checked transaction"
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+TAGGED = Table(
+    "tagged",
+    Base.metadata,
+    Column("account_id", ForeignKey("accounts.id")),
+    Column("tag_id", ForeignKey("tags.id")),
+)
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    balance: Mapped[int]
+    invoices: Mapped[list[Invoice]] = relationship(back_populates="account", cascade="all")
+    tags: Mapped[list[Tag]] = relationship(secondary=TAGGED)
+    notes: Mapped[list[Note]] = relationship(back_populates="account")
+
+
+class Invoice(Base):
+    __tablename__ = "invoices"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    amount: Mapped[int] = mapped_column(default=0)
+    account_id: Mapped[int | None] = mapped_column(ForeignKey("accounts.id"))
+    account: Mapped[Account | None] = relationship(back_populates="invoices")
+
+
+class Note(Base):
+    __tablename__ = "notes"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    account_id: Mapped[int | None] = mapped_column(ForeignKey("accounts.id"))
+    account: Mapped[Account | None] = relationship(viewonly=True)
+
+
+class Tag(Base):
+    __tablename__ = "tags"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+class Shop:
+    """One account with one invoice. Their balance and their amount begin at 0."""
+
+    def __init__(self, url: Any, fence: Any, token: FencingToken) -> None:
+        self.engine = create_engine(url)
+        self.fence = fence
+        self.token = token
+        Base.metadata.create_all(self.engine)
+        with Session(self.engine) as session, session.begin():
+            SQLAlchemyFence().create(session)
+            session.add(Account(id=1, balance=0, invoices=[Invoice(id=1)]))
+
+    def change_behind_our_back(self) -> None:
+        """Set the balance and the amount to 10, and add a second invoice."""
+        with Session(self.engine) as session, session.begin():
+            session.execute(update(Account).values(balance=10))
+            session.execute(update(Invoice).values(amount=10))
+            session.add(Invoice(id=2, account_id=1))
+
+    def old_account(self, *relationships: str) -> Account:
+        """Return the account from a session that has ended, with these relationships loaded."""
+        with Session(self.engine) as session:
+            account = session.get_one(Account, 1)
+            for name in relationships:
+                getattr(account, name)
+        self.change_behind_our_back()
+        return account
+
+    @contextmanager
+    def checked(self) -> Iterator[Session]:
+        with Session(self.engine) as session, session.begin():
+            self.fence.check(session, self.token)
+            yield session
+
+    def stored(self, column: Any) -> list[int]:
+        with Session(self.engine) as session:
+            return list(session.scalars(select(column).order_by(column.class_.id)))
+
+
+@pytest.fixture(params=["SQLAlchemyFence", "PostgreSQLLockFence"])
+def shop(
+    request: pytest.FixtureRequest, new_database: Callable[[str], Database], name: str
+) -> Iterator[Shop]:
+    url = sqlalchemy_url("postgresql", new_database("postgresql"), "psycopg")
+    with fencedlock.connect("memory://") as client, fencedlock.Lock(name, client=client) as token:
+        is_generic = request.param == "SQLAlchemyFence"
+        shop = Shop(url, SQLAlchemyFence() if is_generic else PostgreSQLLockFence(client), token)
+        yield shop
+        shop.engine.dispose()
+
+
+# --- objects of an earlier session
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_an_added_object_is_loaded_again(shop: Shop, is_cached: bool) -> None:
+    account = shop.old_account()
+    if is_cached:
+        account = pickle.loads(pickle.dumps(account))
+    with shop.checked() as session:
+        session.add(account)
+        account.balance += 1
+    assert shop.stored(Account.balance) == [11]
+
+
+def test_its_related_objects_are_added_and_loaded_again(shop: Shop) -> None:
+    account = shop.old_account("invoices")
+    (invoice,) = account.invoices
+    with shop.checked() as session:
+        session.add(account)
+        invoice.amount += 1
+        assert len(account.invoices) == 2
+    assert shop.stored(Invoice.amount) == [11, 0]
+
+
+CHANGES: dict[str, Callable[[Account], object]] = {
+    "a column": lambda account: setattr(account, "balance", 1),
+    "a column, to its old value": lambda account: setattr(account, "balance", 0),
+    "a related object": lambda account: setattr(account.invoices[0], "amount", 1),
+    "a removal from a collection": lambda account: account.invoices.clear(),
+    "a collection without a reverse side": lambda account: account.tags.append(Tag(id=1)),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_changed_object_is_refused(shop: Shop, change: str) -> None:
+    account = shop.old_account("invoices", "tags")
+    CHANGES[change](account)
+    with shop.checked() as session:
+        with pytest.raises(ConfigurationError, match=CHANGED_OUTSIDE):
+            session.add(account)
+        assert not list(session)
+    assert shop.stored(Account.balance) == [10]
+
+
+@pytest.mark.parametrize("loaded", [[], ["invoices"]], ids=["unloaded", "loaded"])
+def test_a_new_object_may_refer_to_an_old_one(shop: Shop, loaded: list[str]) -> None:
+    account = shop.old_account(*loaded)
+    with shop.checked() as session:
+        session.add(Invoice(id=3, account=account))
+        account.balance += len(account.invoices)
+    assert shop.stored(Account.balance) == [13]
+    assert shop.stored(Invoice.account_id) == [1, 1, 1]
+
+
+def test_a_new_object_in_an_old_collection_is_saved(shop: Shop) -> None:
+    account = shop.old_account("invoices")
+    account.invoices.append(Invoice(id=3))
+    with shop.checked() as session:
+        session.add(account)
+    assert shop.stored(Invoice.account_id) == [1, 1, 1]
+
+
+def test_a_link_that_only_the_old_object_records_is_refused(shop: Shop) -> None:
+    account = shop.old_account("notes")
+    account.notes.append(Note(id=1))
+    with pytest.raises(ConfigurationError, match=CHANGED_OUTSIDE), shop.checked() as session:
+        session.add(account)
+
+
+def test_an_old_object_can_be_deleted_after_its_parent_was_loaded_again(shop: Shop) -> None:
+    with Session(shop.engine) as session:
+        invoice = session.get_one(Invoice, 1)
+        assert invoice.account is not None
+    with shop.checked() as session:
+        account = session.get_one(Account, 1)
+        session.delete(invoice)
+        account.balance += 1
+    assert shop.stored(Invoice.id) == []
+
+
+def test_deleting_an_old_object_cascades_to_its_current_children(shop: Shop) -> None:
+    account = shop.old_account("invoices")
+    with shop.checked() as session:
+        session.delete(account)
+    assert shop.stored(Invoice.id) == shop.stored(Account.id) == []
+
+
+def test_an_async_session_is_protected_too(shop: Shop) -> None:
+    account = shop.old_account()
+    account.balance += 1
+
+    async def add() -> None:
+        engine = create_async_engine(shop.engine.url)
+        async with AsyncSession(engine) as session:
+            await shop.fence.check(session, shop.token)
+            with pytest.raises(ConfigurationError, match=CHANGED_OUTSIDE):
+                session.add(account)
+        await engine.dispose()
+
+    asyncio.run(add())
+
+
+def test_a_session_without_a_check_is_left_alone(shop: Shop) -> None:
+    account = shop.old_account()
+    account.balance += 1
+    with Session(shop.engine) as session:
+        shop.fence.check(session, shop.token)
+        session.commit()
+        session.add(account)
+        session.commit()
+    assert shop.stored(Account.balance) == [1]
+
+
+# --- sessions that are bound to the checked connection
+
+
+def test_an_idle_session_of_the_connection_is_expired(shop: Shop) -> None:
+    with shop.engine.connect() as connection:
+        session = Session(connection, expire_on_commit=False)
+        account = session.get_one(Account, 1)
+        session.commit()
+        shop.change_behind_our_back()
+        with connection.begin():
+            shop.fence.check(connection, shop.token)
+            account.balance += 1
+            session.commit()
+    assert shop.stored(Account.balance) == [11]
+
+
+@pytest.mark.parametrize("is_added_first", [False, True])
+def test_a_session_that_has_not_used_the_connection_yet_is_protected(
+    shop: Shop, is_added_first: bool
+) -> None:
+    account = shop.old_account()
+    with shop.engine.begin() as connection, Session(connection) as session:
+        if is_added_first:
+            session.add(account)
+        shop.fence.check(connection, shop.token)
+        session.add(account)
+        account.balance += 1
+        session.commit()
+    assert shop.stored(Account.balance) == [11]
+
+
+@pytest.mark.parametrize("mode", ["create_savepoint", "rollback_only"])
+def test_a_check_does_not_cover_the_rest_of_a_test_transaction(shop: Shop, mode: Any) -> None:
+    with shop.engine.connect() as connection, connection.begin():
+        session = Session(connection, join_transaction_mode=mode)
+        with session.begin():
+            shop.fence.check(session, shop.token)
+        session.get_one(Account, 1).balance += 1
+        with pytest.raises(ConfigurationError, match="were changed before check"):
+            shop.fence.check(session, shop.token)
+        session.close()
+
+
+# --- objects of the checked session
+
+
+def test_a_second_check_keeps_the_changes_of_related_objects(shop: Shop) -> None:
+    with shop.checked() as session:
+        account = session.get_one(Account, 1)
+        account.invoices[0].amount = 5
+        shop.fence.check(session, shop.token)
+    assert shop.stored(Invoice.amount) == [5]
+
+
+def test_a_row_that_was_deleted_before_the_check_is_not_found(shop: Shop) -> None:
+    with Session(shop.engine) as session:
+        invoice = session.get_one(Invoice, 1)
+        with Session(shop.engine) as other, other.begin():
+            other.delete(other.get_one(Invoice, invoice.id))
+        shop.fence.check(session, shop.token)
+        assert session.get(Invoice, 1) is None
