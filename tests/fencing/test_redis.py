@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
 from typing import Any
 
 import pytest
@@ -318,6 +320,21 @@ class TestMulti:
         for wrong in (data, redis.asyncio.Redis().pipeline()):
             with pytest.raises(TypeError, match="takes a pipeline"):
                 fence.check(wrong, token)
+
+
+def test_a_fenced_write_refuses_each_client_that_does_not_reply_at_once(
+    data: redis.Redis, fence: RedisFence, lock: str
+) -> None:
+    class Traced(redis.asyncio.Redis):
+        def execute_command(self, *arguments: Any, **options: Any) -> Any:
+            return super().execute_command(*arguments, **options)
+
+    clients = [data.pipeline(), redis.asyncio.Redis(), Traced()]
+    with suppress(ImportError):  # It came with redis-py 7, and needs the package pybreaker.
+        clients.append(import_module("redis.multidb.client").Pipeline(data))
+    for client in clients:
+        with pytest.raises(TypeError, match="takes a blocking client"):
+            fence.set(client, FencingToken(lock, 5), lock, "x")
 
 
 def _cluster_is_up(node: Any) -> bool:
