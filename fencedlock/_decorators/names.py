@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, MappingView
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from string import Formatter
+from types import SimpleNamespace
 from typing import Any
 
 from fencedlock._decorators.results import name_of_function
@@ -16,6 +18,18 @@ _Arguments = dict[str, Any]
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}\b")
 """How Python shows an address, as in ``<shop.Account object at 0x7f3a5c1d2e90>``."""
+
+_ITEMS = re.compile(r"\{.*[,:] .*\}")
+"""How Python shows a dict or a set. The braces in a path or in a hash tag do not match."""
+
+_QUOTED = re.compile(r"'(?:[^'\\]|\\.)*'" r'|"(?:[^"\\]|\\.)*"')
+"""How Python shows a string inside a tuple or a dataclass. The string may contain JSON."""
+
+_UNORDERED = (Mapping, MappingView, AbstractSet, SimpleNamespace)
+"""The text of these values lists their items in the order of insertion, or of their hashes."""
+
+_PUNCTUATION = re.compile(r"[<{(=]")
+"""Each text that is refused has one of these characters, and few names do."""
 
 
 def raise_if_no_name(name: object, decorator: str) -> None:
@@ -30,7 +44,7 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
     """Return a function that makes the name of a lock from the arguments of a call.
 
     Raises ConfigurationError if the name has a field that is no parameter of the function. The
-    returned function raises it if an argument would put a memory address into the name.
+    returned function raises it if equal arguments could produce different names.
     """
     with suppress(LookupError, ValueError):
         constant = name.format()
@@ -45,8 +59,8 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
     def name_of(*args: Any, **kwargs: Any) -> str:
         arguments = bind(args, kwargs)
         filled = name.format_map(arguments)
-        if "<" in filled:  # every default representation begins like this, and few names have it
-            _AddressCheck(name).vformat(name, (), arguments)
+        if _PUNCTUATION.search(filled):
+            _FieldCheck(name).vformat(name, (), arguments)
         return filled
 
     try:
@@ -83,11 +97,11 @@ def _binder(signature: inspect.Signature) -> Callable[[tuple[Any, ...], _Argumen
     return bind
 
 
-class _AddressCheck(Formatter):
-    """Refuses a field whose text has a memory address, which would give each object its own lock.
+class _FieldCheck(Formatter):
+    """Refuses a field whose text can differ between equal calls, which would get different locks.
 
-    The check reads the text and not the class, because the object may be inside a tuple or a
-    dataclass.
+    The check reads the text, because the object may be inside a tuple or a dataclass, and because
+    its class may have given it a suitable text.
     """
 
     def __init__(self, name: str) -> None:
@@ -101,11 +115,19 @@ class _AddressCheck(Formatter):
         return self._checked(value, format(value, format_spec))
 
     def _checked(self, value: object, text: str) -> str:
-        if not isinstance(value, str | bytes) and _ADDRESS.search(text):
+        if isinstance(value, str | bytes) or not _PUNCTUATION.search(text):
+            return text
+        if _ADDRESS.search(text):
             raise ConfigurationError(
                 f"can't fill in the lock name {self._name!r} with {text}, because a memory address "
                 "is different in each process, so the calls would not exclude each other. Use an "
                 "attribute that identifies the object, as in 'accounts/{account.id}'"
+            )
+        if isinstance(value, _UNORDERED) or _ITEMS.search(_QUOTED.sub("", text)):
+            raise ConfigurationError(
+                f"can't fill in the lock name {self._name!r} with {text}, because equal dicts and "
+                "sets can list their items in different orders, so the calls would not exclude "
+                "each other. Name the items that identify the work, as in 'shops/{kwargs[shop]}'"
             )
         return text
 

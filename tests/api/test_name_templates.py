@@ -8,15 +8,18 @@ import inspect
 import itertools
 import re
 import weakref
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import PurePosixPath
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import fencedlock
 from fencedlock import exclusive, limited, requires
-from fencedlock._decorators.names import template
+from fencedlock._decorators.names import _binder, template
 
 REFUSAL = r"can't fill in the lock name '.*/\{.*' with .* at 0x.*a memory address"
 
@@ -41,6 +44,11 @@ class WithRepr(Account):
 class WithFormat(Account):
     def __format__(self, spec: str) -> str:
         return f"<{spec}>"
+
+
+class Record(dict[str, int]):
+    def __str__(self) -> str:
+        return str(self["id"])
 
 
 @dataclass
@@ -88,6 +96,46 @@ def test_a_memory_address_is_refused(
         charge(value)
 
 
+@pytest.mark.parametrize("field", ["{value}", "{value!r}"])
+@pytest.mark.parametrize(
+    "value",
+    [
+        {},
+        {"shop": 7, "day": 3},
+        {1, 2},
+        frozenset([1, 2]),
+        OrderedDict(shop=7),
+        {"shop": 7}.keys(),
+        {"shop": 7}.values(),
+        SimpleNamespace(shop=7),
+        (1, [{"shop": 7}]),
+        Order({1, 2}),
+    ],
+    ids=repr,
+)
+def test_a_value_without_a_fixed_order_is_refused(field: str, value: object) -> None:
+    name_of = template(f"jobs/{field}", lambda value: None)
+    with pytest.raises(fencedlock.ConfigurationError, match="items in different orders"):
+        name_of(value)
+
+
+@pytest.mark.parametrize(
+    "decorate",
+    [
+        lambda client: exclusive("jobs/{kwargs}", client=client),
+        lambda client: limited("jobs/{kwargs}", 2, client=client),
+        lambda _: requires("jobs/{kwargs}"),
+    ],
+    ids=["exclusive", "limited", "requires"],
+)
+def test_each_decorator_refuses_all_keyword_arguments_as_one_field(
+    client: fencedlock.Client, decorate: Callable[[fencedlock.Client], Any]
+) -> None:
+    job = decorate(client)(lambda **kwargs: None)
+    with pytest.raises(fencedlock.ConfigurationError, match=r"as in 'shops/\{kwargs\[shop\]\}'"):
+        job(shop=7, day=3)
+
+
 @pytest.mark.parametrize(
     ("field", "value", "text"),
     [
@@ -97,6 +145,12 @@ def test_a_memory_address_is_refused(
         ("{value:short}", WithFormat(), "<short>"),
         ("{value}", int, "<class 'int'>"),
         ("{value!s}", "<object at 0x7f3a5c1d2e90>", "<object at 0x7f3a5c1d2e90>"),
+        ("id={value[id]}", {"id": 7, "day": 3}, "id=7"),
+        ("id={value}", Record(id=7, day=3), "id=7"),
+        ("{value}", ('{"a": 1}', "{b}, {c}"), """('{"a": 1}', '{b}, {c}')"""),
+        ("{{{value}}}", 7, "{7}"),
+        ("{value}", PurePosixPath("{7F3A}.csv"), "{7F3A}.csv"),
+        ("{value}", '{"a": 1, "b": 2}', '{"a": 1, "b": 2}'),
     ],
 )
 def test_a_value_with_its_own_text_is_accepted(
@@ -148,15 +202,15 @@ def test_each_decorator_refuses_a_memory_address(
 def test_a_template_finds_the_same_arguments_as_the_signature(
     function: Callable[..., None],
 ) -> None:
-    name_of = template("{a}/{b}", function)
+    bind = _binder(inspect.signature(function))
     for count, size in itertools.product(range(4), repeat=2):
         for keywords in itertools.combinations("abcd", size):
-            args, kwargs = range(count), {each: f"{each}=" for each in keywords}
+            args, kwargs = tuple(range(count)), {each: f"{each}=" for each in keywords}
             try:
                 bound = inspect.signature(function).bind(*args, **kwargs)
             except TypeError as error:
                 with pytest.raises(TypeError, match=re.escape(str(error))):
-                    name_of(*args, **kwargs)
+                    bind(args, kwargs)
             else:
                 bound.apply_defaults()
-                assert name_of(*args, **kwargs) == "{a}/{b}".format_map(bound.arguments)
+                assert bind(args, kwargs) == bound.arguments
