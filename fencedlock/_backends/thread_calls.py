@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Sequence
@@ -157,6 +158,7 @@ class ThreadCalls:
     def __init__(self, backend: Backend, threads: Executor) -> None:
         self._backend = backend
         self._threads = threads
+        self._pid = os.getpid()
         self._requests: dict[Claim, Future[Any]] = {}
         """The pending lock request of each claim."""
         self._contenders: weakref.WeakValueDictionary[str, _Contenders] = (
@@ -311,10 +313,14 @@ class ThreadCalls:
                     future.exception()  # Mark it as retrieved. The caller has its own copy.
 
     def close(self) -> None:
-        """Accept no more calls. Pending calls end by their own timeouts."""
+        """Accept no more calls. Pending calls end by their own timeouts, except after a fork."""
         for lane in list(self._lanes.values()):
             lane.request_threads.shutdown(wait=False)
             lane.release_threads.shutdown(wait=False)
+        if os.getpid() != self._pid:  # The child has the tasks, but not the threads they wait for.
+            for future in (*self._requests.values(), *self._releases):
+                if not future.done():
+                    future.set_exception(BackendUnavailableError("the process was forked"))
 
     async def _in_thread(self, function: Callable[..., _T], *arguments: object) -> _T:
         return await asyncio.wrap_future(self._submit(function, *arguments))

@@ -307,9 +307,10 @@ class Backend(ABC):
 
     @abstractmethod
     def forget_connections(self) -> None:
-        """In a forked child, close the inherited copies of the parent's sockets.
+        """In a forked child, close the copies of the parent's sockets, and refuse all requests.
 
-        Otherwise the child would keep those connections open after the parent has closed them.
+        The backend's threads and callers may go on as greenlets. None of them may reach the server
+        again, or disturb a connection of the parent. This method must not wait or take a mutex.
         """
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _thread
+import os
 import select
 import socket
 import sys
@@ -12,7 +13,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import TypeVar
 
-from fencedlock.errors import ConfigurationError
+from fencedlock.errors import BackendUnavailableError, ConfigurationError
 
 POLL_SECONDS = 0.002
 """The interval at which a greenlet checks whether a call in another thread has ended."""
@@ -83,8 +84,11 @@ def call_without_blocking_eventlet(call: Callable[[], _T]) -> _T:
         except Exception as error:
             errors.append(error)
 
+    pid = os.getpid()
     patcher.original("_thread").start_new_thread(run, ())
     while not (results or errors):
+        if os.getpid() != pid:  # A forked child has this greenlet, but not the thread.
+            raise BackendUnavailableError("the process was forked while it was connecting")
         time.sleep(POLL_SECONDS)
     if errors:
         raise errors.pop()

@@ -1,8 +1,9 @@
 """Detects that this process was forked, and resets the library's state in the child.
 
-A child inherits the client ids, sockets and holds of its parent, but none of its threads.
-``os.fork`` calls a hook that resets them. A fork from C does not, and that is how uWSGI forks its
-workers by default. All code that creates a claim or sends a request therefore reads
+A child inherits the client ids, sockets and holds of its parent. It has none of the parent's
+threads, but greenlets and event loops go on running, including our own threads under gevent.
+``os.fork`` calls a hook that resets the state. A fork from C does not, and that is how uWSGI forks
+its workers by default. All code that creates a claim or sends a request therefore reads
 ``not_forked[0]`` first, and calls :func:`reset_if_forked` if it is 0. The connection pools
 do so as well, so that a request never uses a connection of the parent.
 

@@ -152,6 +152,7 @@ class Acquisition(ABC):
                     return False
                 await self.call(take_over, claim)
             self.raise_if_ended()
+            self._raise_if_forked(claim)
             self._previous = claim
 
     def _new_claim(self) -> Claim:
@@ -332,6 +333,7 @@ class Acquisition(ABC):
                     return Gone()
                 response = await self.send(claim, join, seconds)
             except (BackendError, ConfigurationError) as error:
+                self._raise_if_forked(claim)
                 if not was_sent(error):
                     claim.not_sent(existed_before=existed_before)
                 attempt = Attempt(asked_at, allowed_seconds, now_seconds())
@@ -439,6 +441,17 @@ class Acquisition(ABC):
                 lock=claim.bound.name,
             )
         claim.gone()
+
+    def _raise_if_forked(self, claim: Claim) -> None:
+        """Raise BackendError in a child that has continued an acquisition of its parent."""
+        state = self.state
+        if state.is_from_parent(claim) and not state.at_exit:  # The exit handler resets it too.
+            raise BackendError(
+                "this process was forked while its parent was acquiring lock "
+                f"{claim.bound.name!r}: start greenlets and tasks after the fork, and do not fork "
+                "in a signal handler",
+                lock=claim.bound.name,
+            ) from None
 
     def _has_time(self) -> bool:
         """Return True if a claim that has ended without a grant should be replaced."""
@@ -562,7 +575,7 @@ def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
 
 # Every acquisition runs this function, so it is not split into further calls.
 def make_hold(record: HandleRecord, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912
-    """Turn a grant into a hold. Return False if the grant has expired or the client is closed.
+    """Turn a grant into a hold. Return False if the grant has expired or the claim is closed.
 
     The owner gets the hold in the very last step. Until then, giving up the claim undoes all steps.
     """
@@ -571,7 +584,7 @@ def make_hold(record: HandleRecord, claim: Claim, grant: Grant) -> bool:  # noqa
     owner = claim.owner
     token, deadline, abandoned, is_brief = grant
     now = now_seconds()
-    if deadline <= now or state.closed:
+    if deadline <= now or state.closed or claim.closed:
         return False
     claim.granted(grant)
     hold = Hold(claim, token, deadline, abandoned, record.handle, entry.holds, now)
@@ -613,8 +626,9 @@ def make_hold(record: HandleRecord, claim: Claim, grant: Grant) -> bool:  # noqa
     if claim.wakeup is not None and claim.has_queued:
         state.scheduler.discard(claim)
         state.long_waits.ended(claim, "acquired")
-    if state.is_from_parent(claim) and not claim.closed:
-        raise forked_in_handler(entry.name)
+    if state.is_from_parent(claim):
+        state.scheduler.discard(hold)  # or else the child would renew the lock of its parent
+        return False
     if state.statistics is not None:
         state.statistics.acquired(hold)
     return record.give_to_owner(hold)
@@ -640,14 +654,6 @@ def raise_if_client_closed(state: ClientState, name: str) -> None:
             f"the acquisition of lock {name!r} was cancelled because its client was closed",
             lock=name,
         )
-
-
-def forked_in_handler(name: str) -> RuntimeError:
-    """Return the error for a child process that has continued an acquisition of its parent."""
-    return RuntimeError(
-        f"this process was forked while its parent was acquiring lock {name!r}: do not fork in a "
-        "signal handler. Set a flag in the handler, and fork after the handler has returned"
-    )
 
 
 def no_such_hold(record: HandleRecord) -> NotOwnedError:

@@ -49,7 +49,8 @@ def _active_enclosing_holds() -> list[Hold]:
 def find_sponsor(entry: LockEntry, claim: Claim) -> Hold | None:
     """Return the hold that lets a new reader skip the queue, if there is one."""
     writers = entry.state.entries.get((entry.name, "write"))
-    if writers is not None and (own_write := writers.holds.get(claim.owner.id)):
+    own_write = None if writers is None else writers.holds.get(claim.owner.id)
+    if own_write is not None and not entry.state.is_from_parent(own_write.claim):
         return own_write
     for hold in enclosing_holds(entry.name):
         shared = hold.claim.shared

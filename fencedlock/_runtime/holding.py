@@ -124,6 +124,12 @@ def renew(state: ClientState, hold: Hold, lease_seconds: float, deadline: float 
     state.scheduler.add(hold, hold.renewal_interval_seconds)
 
 
+def _raise_if_forked(state: ClientState, hold: Hold) -> None:
+    """Raise LockLostError in a child that was forked while the caller was waiting."""
+    if state.is_from_parent(hold.claim):
+        raise lost_error(hold)
+
+
 def _send_renewal(
     state: ClientState,
     hold: Hold,
@@ -143,7 +149,9 @@ def _send_renewal(
     give_up_at = began_at + timeout_seconds
     attempts = 0
     while True:
+        _raise_if_forked(state, hold)
         (response,) = state.backend.renew([hold], timeout_seconds, exact=manual)
+        _raise_if_forked(state, hold)
         attempts += 1
         if not isinstance(response, BackendUnavailableError) or now_seconds() >= deadline:
             break

@@ -188,7 +188,8 @@ def finish_release(state: ClientState, hold: Hold, outcome: Outcome) -> None:
         hold.settle()
     elif outcome is None or isinstance(outcome, BaseException):
         release_in_background(state, hold)
-        if isinstance(outcome, FencedLockError) and not hold.is_settled:
+        is_retried = not (hold.is_settled or state.is_from_parent(hold.claim))
+        if isinstance(outcome, FencedLockError) and is_retried:
             text = "the release of lock %r was not confirmed; retrying until its lease expires: %s"
             logger.warning(text, hold.bound.name, outcome)
         return
@@ -272,6 +273,8 @@ def _undo_detachment(
 
 def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object]) -> None:
     """Have the heartbeat retry an action that ends the hold, for as long as the hold may exist."""
+    if state.is_from_parent(hold.claim):
+        return
     expires_at = state.expires_at(hold)
     state.scheduler.clean_up(
         f"the release of lock {hold.bound.name!r}",

@@ -122,7 +122,8 @@ class TaskAcquisition(Acquisition):
         """
         state = self.state
         session = self._session
-        if not claim.may_exist or session.closed or session.loop.is_closed():
+        is_loop_gone = session.closed or session.loop.is_closed() or state.is_from_parent(claim)
+        if not claim.may_exist or is_loop_gone:
             give_up(state, claim, reachable=False)
             return None
         stop_waiting(state, claim)

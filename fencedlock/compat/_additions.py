@@ -7,6 +7,7 @@ in their subclasses.
 from __future__ import annotations
 
 import copy
+import os
 import threading
 import weakref
 from collections.abc import Callable
@@ -144,7 +145,8 @@ class Additions:
 
     def start_renewal(self, key: Key, seconds: float) -> None:
         """Renew the key until it is released, or the lock object or its owning thread is gone."""
-        job = Job(text_of(key.name), seconds, partial(key.renew, seconds), weakref.ref(self))
+        renew = partial(key.renew, seconds)
+        job = Job(text_of(key.name), seconds, renew, weakref.ref(self), os.getpid())
         self._latest.renewal = TaskRenewal(job) if key.is_async else ThreadRenewal(job)
 
     async def release(self, key: Key, release_key: Callable[[], Any]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
@@ -30,10 +31,12 @@ class Job(NamedTuple):
     """Renews the lock, and returns False if the lock is no longer held."""
     additions: weakref.ref[object]
     """Is freed with the lock. Without the GIL, the lock's thread-local data is freed much later."""
+    pid: int
+    """The process that holds the lock. A greenlet or a task goes on running in a forked child."""
 
     async def run_once(self) -> bool:
-        """Renew the lock. Return False if it is lost, or if its lock object is gone."""
-        if self.additions() is None:
+        """Renew the lock. Return False if it is lost or a parent's, or if its object is gone."""
+        if self.additions() is None or os.getpid() != self.pid:
             return False
         try:
             is_held = await self.renew()

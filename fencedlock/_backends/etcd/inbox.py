@@ -83,6 +83,11 @@ class Inbox:
         self._was_tried.set()
         self._worker.wait(timeout_seconds)
 
+    def forget(self) -> None:
+        """In a forked child, do not open the stream again."""
+        self._closed.set()
+        self._was_tried.set()
+
     @restart_after_errors
     def _run(self) -> None:
         pause = 0.0

@@ -28,8 +28,9 @@ from fencedlock._core.failures import record_attempt, with_reason
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.greenlets import call_without_blocking_eventlet
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
-from fencedlock._platform.process import not_forked
+from fencedlock._platform.process import in_child, not_forked
 from fencedlock._platform.sockets import make_poll, poll_within
+from fencedlock._platform.threads import SharedWeakSet
 from fencedlock._platform.waits import wait_in_slices
 from fencedlock.errors import BackendError, BackendUnavailableError
 
@@ -112,6 +113,8 @@ class Connection:
         """True if the server may be working on a query. :meth:`cancel` clears it."""
         self.is_usable: bool = True
         """False during a query, and for ever if a query was cut short."""
+        self._is_from_parent = False
+        _connections.add(self)
 
     @classmethod
     def open(
@@ -126,6 +129,7 @@ class Connection:
             BackendError: There is no connection, or the server is unsuitable.
         """
         began_at = now_seconds()
+        pid = os.getpid()
         parameters = _parameters(target, timeout_seconds, was_reached=was_reached)
         connect = partial(_PsycopgConnection.connect, autocommit=True, **parameters)
         try:
@@ -138,6 +142,8 @@ class Connection:
             words = errors.words_of(error)
         else:
             connection = cls(opened, target)
+            if os.getpid() != pid:  # The process has forked during the handshake.
+                connection.forget()
             try:
                 progress.handshake_advanced(began_at)
                 connection._greet(timeout_seconds, was_reached=was_reached)
@@ -291,7 +297,7 @@ class Connection:
         with self._mutex:
             was_running = self.is_running
             self.is_running = False
-        if not was_running:
+        if not was_running or self._is_from_parent:
             return
         with suppress(psycopg.Error, OSError, BackendError, StatementError):
             if self._cancellation is not None:
@@ -339,14 +345,27 @@ class Connection:
     def forget(self) -> None:
         """In a forked child, drop the copy of the socket without ending the parent's session.
 
-        The number stays reserved, because libpq still refers to it.
+        The number stays reserved, because libpq still refers to it. It becomes an unconnected
+        socket, so that a greenlet that waits for a response gets an ordinary connection error.
         """
         self.is_usable = False
+        self._is_from_parent = True
         self._mutex = make_mutex()
         if not self.is_closed:
-            nothing = os.open(os.devnull, os.O_RDWR)
-            os.dup2(nothing, self._socket, inheritable=False)
-            os.close(nothing)
+            with closing(_socket.socket(socket.AF_UNIX)) as unconnected:
+                os.dup2(unconnected.fileno(), self._socket, inheritable=False)
+
+
+_connections: SharedWeakSet[Connection] = SharedWeakSet()
+"""All connections of this process, including those that no pool or listener has received yet."""
+
+
+def _forget_connections() -> None:
+    for connection in _connections:
+        connection.forget()
+
+
+in_child("transports", _forget_connections)
 
 
 def _parameters(target: Target, timeout_seconds: float, *, was_reached: bool) -> dict[str, Any]:

@@ -144,9 +144,8 @@ class Listening:
         self._listener = None
 
     def forget(self) -> None:
-        """In a forked child, drop the parent's connection."""
-        if self._connection is not None:
-            self._connection.forget()
+        """In a forked child, do not connect again."""
+        self._closed.set()
 
     @restart_after_errors
     def _run(self) -> None:

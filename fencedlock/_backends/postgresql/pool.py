@@ -394,6 +394,7 @@ class Pool:
         connection = slot.connect(self._open_connection, partial(self._trim_by, 0.0), loan.until)
         if connection is None:
             raise self._timeout_error(self.responded_at > 0)
+        self._raise_if_closed()
         loan.is_new = True
         return connection
 
@@ -476,11 +477,9 @@ class Pool:
             connection.interrupt()
 
     def forget(self) -> None:
-        """In a forked child, drop the parent's connections."""
+        """In a forked child, refuse all requests. ``connection.py`` drops the connections."""
         self._mutex = make_mutex()
         self._is_closed = True
-        for slot in self._slots:
-            slot.forget()
 
     def _raise_if_closed(self) -> None:
         if self._is_closed:

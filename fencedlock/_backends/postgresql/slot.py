@@ -124,8 +124,3 @@ class Slot:
     def wait_for_cancellations(self, deadline: Deadline) -> None:
         for worker in list(self._abandoned.values()):
             worker.wait(deadline.left())
-
-    def forget(self) -> None:
-        """In a forked child, drop the parent's connections."""
-        for connection in [*self.connections(), *self._abandoned]:
-            connection.forget()

@@ -152,8 +152,8 @@ class Connections:
     - ``_known``, ``_kept``: the threads that open and close a connection, and the garbage
       collector, by single set operations.
     - ``_waiting``: each waiting thread adds and removes its own entry.
-    - ``_generation``: any thread, in :meth:`hang_up`. The increment is not atomic, but the value is
-      only compared for equality.
+    - ``_generation``: any thread, in :meth:`hang_up` and :meth:`forget`. The increment is not
+      atomic, but the value is only compared for equality.
     - ``_has_lost_one``: set by whoever closes a connection, cleared by :meth:`was_disconnected`.
     - ``_trim_at``, ``_heartbeat_thread``: :meth:`trim`.
     - ``_closed``: :meth:`close` and :meth:`forget`. It is never cleared.
@@ -641,6 +641,7 @@ class Connections:
         for wire in self._all():
             wire.forget()
         self._idle.clear()
+        self._generation += 1  # A handshake in progress must not serve its request either.
         self._closed = True
 
     def _all(self) -> list[Wire]:

@@ -7,6 +7,7 @@ disabled, because they would hide whether a request was sent more than once.
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
@@ -246,6 +247,9 @@ class Connector:
     def close(self) -> None:
         """Stop watching for a new master, because no more connections will be opened."""
 
+    def forget(self) -> None:
+        """In a forked child, stop watching for a new master, without touching a connection."""
+
     @property
     def where(self) -> str:
         """The address of the server for messages, without the password.
@@ -364,7 +368,11 @@ def _open_bounded(
     """Open a socket, and leave the rest of the timeout for the handshake of the client package."""
     began_at = now_seconds()
     give_up_at = began_at + timeout_seconds
+    pid = os.getpid()
     sock = call_interruptibly(connect, discard=methodcaller("close"))
+    if os.getpid() != pid:  # The parent goes on with this socket.
+        sock.close()
+        raise ConnectionAbortedError("the process was forked while it was connecting")
     sock.settimeout(max(1e-3, give_up_at - now_seconds()))
     progress.handshake_advanced(began_at)
     return BoundedSocket(sock, give_up_at, partial(progress.handshake_replied, began_at))

@@ -87,7 +87,7 @@ class Sentinels:
     - ``_lower_epoch_since``: the same, but it is cleared without the mutex if no sentinel responds.
     - ``_reports``, ``_pending``: any thread, in single operations. They only affect messages.
     - ``_on_switch``: :meth:`report_switches_to`, while the backend is created.
-    - ``_closed``: :meth:`close`, in any thread, without the mutex. It is never cleared.
+    - ``_closed``: :meth:`close` and :meth:`forget`, without the mutex. It is never cleared.
     """
 
     is_master = True
@@ -174,6 +174,10 @@ class Sentinels:
         self._closed = True
         for client in self._clients:
             self._disconnect_if_closed(client)
+
+    def forget(self) -> None:
+        """In a forked child, stop monitoring."""
+        self._closed = True
 
     def _disconnect_if_closed(self, client: RedisClient) -> None:
         if self._closed:
@@ -343,6 +347,9 @@ class SentinelConnector(Connector):
 
     def close(self) -> None:
         self.sentinels.close()
+
+    def forget(self) -> None:
+        self.sentinels.forget()
 
     @property
     def where(self) -> str:

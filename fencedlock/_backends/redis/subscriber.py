@@ -209,11 +209,12 @@ class Subscriber:
             self._worker_wakeup.wake()
 
     def forget(self) -> None:
-        """In a forked child, close the sockets that wake the reader.
+        """In a forked child, close the sockets that wake the reader, and never connect again.
 
         :meth:`Connections.forget` closes the child's copy of the connection. Otherwise the server
         would still count the parent as subscribed after it was killed.
         """
+        self._closed = True
         if self._stream is not None:
             self._stream.close()
 

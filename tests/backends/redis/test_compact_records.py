@@ -33,7 +33,8 @@ def _busy_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def on_host(monkeypatch: pytest.MonkeyPatch, host: str, function: Callable[[], object]) -> None:
     """Call the function in a new thread, because a thread remembers the name of its host."""
-    monkeypatch.setattr(owners, "_host", lambda: host)
+    address = f"{host}/{os.getpid()}"
+    monkeypatch.setattr(owners, "_process_address", lambda: address)
     with ThreadPoolExecutor() as pool:
         pool.submit(function).result()
 

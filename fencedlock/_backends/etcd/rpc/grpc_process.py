@@ -197,6 +197,11 @@ class Gate:
             if not self._closings:
                 self._opened.set()
 
+    def open_in_child(self) -> None:
+        """Open the gate without its mutex, however many threads of the parent have closed it."""
+        self._closings = 0
+        self._opened.set()
+
     def wait_until_empty(self, timeout_seconds: float) -> None:
         """Wait until no other thread is inside, or until the timeout."""
         give_up_at = now_seconds() + timeout_seconds

@@ -248,8 +248,7 @@ class ClusterBackend(Backend):
         self._threads.close()
 
     def forget_connections(self) -> None:
-        for node in self._topology.nodes_in_use():
-            node.forget_connections()
+        self._topology.forget()
 
 
 class _ClusterCalls(SubscriberLoopCalls):

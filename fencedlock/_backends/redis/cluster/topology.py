@@ -96,6 +96,7 @@ class Topology:
     - ``_half_moved``, ``_doubted``, ``_failures``, ``_first_map_seconds``: any thread, without the
       mutex. They are only hints.
     - ``floors`` and the two callbacks: replaced only before the first request.
+    - ``_is_from_parent``: :meth:`forget`.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class Topology:
         self._failures: dict[Endpoint, str] = {}
         """Why each node has failed to return a map, since any node last returned one."""
         self._mutex = make_mutex()
+        self._is_from_parent = False
         self._verify_holds: Callable[[], object] = lambda: None
         self._maintain_by: Callable[[float], object] = lambda _at: None
 
@@ -138,6 +140,12 @@ class Topology:
         """Take over the floors of the parent process. Call this before the first request."""
         self.floors = parent.floors.inherited()
 
+    def forget(self) -> None:
+        """In a forked child, refuse all requests, including those to nodes that are found later."""
+        self._is_from_parent = True
+        for node in self.nodes_in_use():
+            node.forget_connections()
+
     # --- looking up nodes
 
     def _node(self, endpoint: Endpoint) -> RedisBackend:
@@ -149,6 +157,8 @@ class Topology:
             )
             node.share_floors(self.floors)
             node.set_callbacks(self._verify_holds, self._maintain_by)
+            if self._is_from_parent:
+                node.forget_connections()
         return node
 
     def node_at(self, endpoint: Endpoint) -> RedisBackend:
