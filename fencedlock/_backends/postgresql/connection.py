@@ -352,7 +352,7 @@ class Connection:
         self._is_from_parent = True
         self._mutex = make_mutex()
         if not self.is_closed:
-            with closing(_socket.socket(socket.AF_UNIX)) as unconnected:
+            with closing(_socket.socket()) as unconnected:
                 os.dup2(unconnected.fileno(), self._socket, inheritable=False)
 
 
