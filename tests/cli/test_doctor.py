@@ -116,8 +116,13 @@ def test_a_server_that_rejects_lua_scripts_is_reported_as_an_error(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("strict_keys", ["no", "yes"])
 def test_locks_semaphores_and_doctor_work_on_kvrocks(
-    tmp_path: Path, connect: Connect, capsys: pytest.CaptureFixture[str]
+    strict_keys: str,
+    tmp_path: Path,
+    connect: Connect,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     program = shutil.which("kvrocks") or pytest.skip("there is no kvrocks: conda-forge has one")
     port = free_port()
@@ -132,11 +137,14 @@ def test_locks_semaphores_and_doctor_work_on_kvrocks(
     async def crowd() -> set[int]:
         return set(await asyncio.gather(*(turn() for _ in range(20))))
 
-    with start_server(
-        [program, "--port", str(port), "--dir", str(tmp_path)], tmp_path / "log"
-    ) as server:
+    command = [program, "--port", str(port), "--dir", str(tmp_path)]
+    command += ["--lua-strict-key-accessing", strict_keys]
+    with start_server(command, tmp_path / "log") as server:
         try:
             eventually(lambda: reaches(client))
+            for _ in range(20):  # Every 17th release writes a key that the script has not declared.
+                with fencedlock.RLock("x", client=client):
+                    pass
             with fencedlock.RLock("x", client=client):
                 assert [each.name for each in client.locks()] == ["x"]
             assert asyncio.run(crowd()) == {0, 1}
@@ -146,3 +154,4 @@ def test_locks_semaphores_and_doctor_work_on_kvrocks(
     found = lines(capsys.readouterr().out)
     assert found["ok"][0].startswith("Kvrocks")
     assert not found["error"]
+    assert not [message for message in caplog.messages if "release" in message]

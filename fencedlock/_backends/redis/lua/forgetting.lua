@@ -12,7 +12,7 @@ local function forget_soon(token, channels, kept_ms)
     -- harm if the mark is far ahead already, and every new name would otherwise stay for long.
     if last - now_us >= SLACK_US and not (mark - now_us > far_us and last - mark < far_us) then
       return
-    elseif type(redis.pcall('HSET', high_water, 'token', token, 'at', now)) == 'table' then
+    elseif not pcall(call, 'HSET', high_water, 'token', token, 'at', now) then
       mark = nil
     elseif mark < last - last % DAY_US then -- the TTL has a day to spare, so it is set once a day
       call('PEXPIRE', high_water, @mark_ms@ + lead_ms)

@@ -29,8 +29,8 @@ local function record_release()
   for at, field in ipairs(fields) do
     changes[2 * at - 1], changes[2 * at] = field, (stored[at] or '') .. added[field]
   end
-  redis.pcall('HSET', key, unpack(changes))
-  redis.pcall('PEXPIRE', key, '30000')
+  pcall(call, 'HSET', key, unpack(changes))
+  pcall(call, 'PEXPIRE', key, '30000')
   return token .. ','
 end
 
