@@ -115,6 +115,22 @@ def test_a_server_that_rejects_lua_scripts_is_reported_as_an_error(
     assert "refuses to run Lua scripts" in lines(capsys.readouterr().out)["error"][0]
 
 
+@pytest.mark.parametrize("kind", ["redis6", "valkey"])
+def test_doctor_warns_if_scripts_ignore_min_replicas_to_write(
+    kind: str, own_server: Callable[..., Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    def warns() -> bool:
+        main(["doctor", "--url", server.url])
+        return "ignores min-replicas-to-write" in capsys.readouterr().out
+
+    server = own_server(kind)
+    assert not warns()
+    with server.client() as raw:
+        raw.config_set("min-replicas-to-write", 1)
+        is_ignored = raw.eval("return redis.pcall('SADD', KEYS[1], 1) == 1", 1, "probe") == 1
+    assert warns() == is_ignored
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("strict_keys", ["no", "yes"])
 def test_locks_semaphores_and_doctor_work_on_kvrocks(

@@ -5,6 +5,7 @@ Managed services usually forbid ``CONFIG``, but their ``INFO`` has the most impo
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from fencedlock._backends.redis.connections import Connections
@@ -86,7 +87,18 @@ class ServerSettings:
                 f"{self._server} may lose a held lock in a failover to a replica, which lets a "
                 f"second process acquire it: {advice}"
             )
-        return risks
+        return risks + self._ignored_settings()
+
+    def _ignored_settings(self) -> list[str]:
+        version = self.info.get("redis_version", "")
+        numbers = [int(number) for number in re.findall(r"\d+", version)]
+        if not numbers or numbers >= [6, 2, 7] or self.get("min-replicas-to-write") in (None, "0"):
+            return []
+        risk = (
+            f"{self._server} ignores min-replicas-to-write in scripts, so it grants locks while it "
+            f"is cut off from its replicas: upgrade to Redis 6.2.7 or later (it is {version})"
+        )
+        return [risk]
 
     def _memory_risks(self, diagnosis: Diagnosis) -> list[str]:
         if not {"maxmemory", "used_memory"} <= self.info.keys():
