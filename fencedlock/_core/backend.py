@@ -55,6 +55,13 @@ class Listener(Protocol):
         """Schedule a call of :meth:`Backend.maintain` for this local time or earlier."""
 
 
+class VerifyHolds(Protocol):
+    """A callback of the client. See :meth:`Backend.set_callbacks`."""
+
+    def __call__(self, failover: str = "", /) -> object:
+        """Renew all holds now."""
+
+
 class LoopCalls(Protocol):
     """The non-blocking calls that the tasks of one event loop make to the lock server.
 
@@ -110,6 +117,8 @@ class Backend(ABC):
 
     capabilities: Capabilities
     """The optional features that this backend supports."""
+    causes_of_loss: tuple[str, ...]
+    """Everything that can end a hold on this server before its local deadline, for messages."""
     request_timeout_seconds: float
     """The longest time for which a request waits for its response.
 
@@ -235,13 +244,14 @@ class Backend(ABC):
         return
 
     def set_callbacks(
-        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
+        self, verify_holds: VerifyHolds, maintain_by: Callable[[float], object]
     ) -> None:
         """Receive two callbacks that the backend may call at any time, even without a listener.
 
         Args:
             verify_holds: Makes the client renew all its holds now. Call it when holds may have been
                 lost, for example after a failover to a server that may lack the latest grants.
+                If the backend has seen a failover, it passes the text for ``Hold.saw_failover``.
             maintain_by: Schedules a call of :meth:`maintain` for this local time or earlier.
         """
         return

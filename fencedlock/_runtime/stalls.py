@@ -47,7 +47,7 @@ SUSPICION = ". The cause may also lie in the client: "
 """Separates a backend's message from a stall that is another possible cause."""
 
 CAUSES_OF_PAUSES = (
-    "Likely causes: a garbage collection, C code that held the GIL, SIGSTOP, or a suspended or "
+    "Possible causes: a garbage collection, C code that held the GIL, SIGSTOP, or a suspended or "
     "overloaded host"
 )
 
@@ -123,7 +123,7 @@ class Pause(NamedTuple):
         if self.load.can_delay_by(self.seconds):
             return (
                 f"this process was paused or overloaded for at least {seconds} s ({self.load}). "
-                "Likely causes: too many threads that compute, a garbage collection, or C code "
+                "Possible causes: too many threads that compute, a garbage collection, or C code "
                 "that held the GIL"
             )
         return f"this process was paused for at least {seconds} s. {CAUSES_OF_PAUSES}"

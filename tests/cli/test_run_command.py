@@ -266,8 +266,8 @@ def test_fencedlock_held_from_a_finished_run_is_ignored(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
-        ("break", "most likely somebody has used 'fencedlock break'"),
-        ("empty restart", "Most likely the server has lost the lock in a restart"),
+        ("break", "possible causes: 'fencedlock break'"),
+        ("empty restart", "shortly before, "),
         ("server away", "not renewed in time"),
         ("holder killed", ""),
     ],

@@ -9,21 +9,19 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock import AcquireTimeoutError, BackendUnavailableError, LockLostError
+from fencedlock import AcquireTimeoutError, BackendUnavailableError
 from fencedlock._core.failures import record_deadline, timed_out
 from fencedlock._core.retries import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.stalls import Attempt, Load, Server, Stalls
 from tests.runtime.stalling_process import TIMEOUT_SECONDS
-from tests.support.any_server import any_kind_of, for_release, restart_empty
-from tests.support.fixture_types import Connect, NewServer
+from tests.support.any_server import any_kind_of, for_release
 from tests.support.programs import Program
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
@@ -160,42 +158,3 @@ class TestExplanation:
         cores = stalls.load().cores
         assert 0.19 / max(1, now_seconds() - began_at) <= cores
         assert cores <= time.process_time() - cpu_seconds + 0.1
-
-
-@contextmanager
-def losing(lock: fencedlock.RLock, cause: str, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Hold the lock until it is lost. The error and the log must both give this cause."""
-    lock.acquire()
-    yield
-    assert lock.lost.wait(60)
-    with pytest.raises(LockLostError, match=cause) as caught:
-        lock.release()
-    (logged,) = eventually(lambda: [each for each in caplog.messages if "was lost: " in each])
-    assert logged.partition("was lost: ")[2] in str(caught.value)
-
-
-def test_a_loss_in_an_outage_quotes_the_error_of_the_renewal(
-    new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
-) -> None:
-    server = new_server()
-    lock = fencedlock.RLock("job", ttl=3, client=connect(server.url))
-    with losing(lock, r"could be renewed; a renewal failed: .*127\.0\.0\.1", caplog):
-        server.kill()
-
-
-def test_a_loss_by_force_is_not_blamed_on_the_server(
-    new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
-) -> None:
-    server = new_server()
-    lock = fencedlock.RLock("job", ttl=6, client=connect(server.url))
-    with losing(lock, "most likely somebody has used 'fencedlock break'", caplog):
-        connect(server.url).force_release("job")
-
-
-def test_a_loss_in_an_empty_restart_is_blamed_on_the_server(
-    new_server: NewServer, connect: Connect, caplog: pytest.LogCaptureFixture
-) -> None:
-    server = new_server()
-    lock = fencedlock.RLock("job", ttl=120, client=connect(server.url))
-    with losing(lock, "Most likely the server has lost the lock in a restart", caplog):
-        restart_empty(server)

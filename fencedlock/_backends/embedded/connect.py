@@ -9,6 +9,7 @@ from fencedlock._backends.embedded import server
 from fencedlock._backends.redis.connect import single_server_backend
 from fencedlock._backends.urls import Address, Host
 from fencedlock._core.backend import Backend, BackendFactory, BackendSettings
+from fencedlock._core.leases import CLOCK_JUMP, FORCED_RELEASE
 from fencedlock.errors import ConfigurationError
 
 
@@ -38,6 +39,8 @@ def from_url(address: Address, settings: BackendSettings) -> BackendFactory:
 
     def make_backend(client_id: str) -> Backend:
         user = server.EmbeddedServer(url)  # A forked child must register as a user of its own.
-        return single_server_backend(user.client(), settings, client_id, on_close=user.leave)
+        backend = single_server_backend(user.client(), settings, client_id, on_close=user.leave)
+        backend.causes_of_loss = (FORCED_RELEASE, "a restart that lost data", CLOCK_JUMP)
+        return backend
 
     return make_backend

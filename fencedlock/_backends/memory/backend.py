@@ -11,7 +11,7 @@ from fencedlock._backends.memory.diagnose import MemoryDiagnosis
 from fencedlock._backends.memory.lock import MemoryLock, Session
 from fencedlock._backends.memory.loop_calls import MemoryLoopCalls
 from fencedlock._backends.memory.store import Store, open_store
-from fencedlock._core.backend import Backend, BackendSettings
+from fencedlock._core.backend import Backend, BackendSettings, VerifyHolds
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.responses import ClaimResponse, Gone, RenewResponse
@@ -30,6 +30,7 @@ class MemoryBackend(Backend):
             {Feature.SHARED_LOCKS, Feature.DETACH, Feature.KEEP, Feature.LOCK_DELAY}
         ),
     )
+    causes_of_loss: tuple[str, ...] = ("force_release()",)
 
     def __init__(self, store_name: str, settings: BackendSettings, *, per_worker: bool) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
@@ -62,7 +63,7 @@ class MemoryBackend(Backend):
         return MemoryLoopCalls(self)
 
     def set_callbacks(
-        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
+        self, verify_holds: VerifyHolds, maintain_by: Callable[[float], object]
     ) -> None:
         self._session.report_losses_to(verify_holds)
 

@@ -24,10 +24,11 @@ from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Server
 from fencedlock._backends.postgresql.settings import Settings
 from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._backends.thread_calls import ThreadCalls
-from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.backend import Backend, BackendSettings, Listener, VerifyHolds
 from fencedlock._core.capabilities import Capabilities
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.failures import raise_first_error
+from fencedlock._core.leases import CLOCK_JUMP, FORCED_RELEASE, STOPPED_CLOCK
 from fencedlock._core.responses import ClaimResponse, ReleaseResponse, RenewResponse
 from fencedlock._core.validation import checked_name
 from fencedlock._platform.clock import Deadline
@@ -41,6 +42,15 @@ class PostgreSQLBackend(Backend):
     """Implements ``Backend``. Its fields do not change after construction."""
 
     capabilities: Capabilities = CAPABILITIES
+    causes_of_loss: tuple[str, ...] = (
+        FORCED_RELEASE,
+        "a failover",
+        "a crash with durable=false",
+        "deleted rows",
+        "a restore from a backup",
+        CLOCK_JUMP,
+        STOPPED_CLOCK,
+    )
     renewals_per_round_trip: int | None = CHUNK
 
     def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
@@ -170,10 +180,9 @@ class PostgreSQLBackend(Backend):
         self._server.listen(listener, timeout_seconds)
 
     def set_callbacks(
-        self,
-        verify_holds: Callable[[], object],  # noqa: ARG002
-        maintain_by: Callable[[float], object],
+        self, verify_holds: VerifyHolds, maintain_by: Callable[[float], object]
     ) -> None:
+        self._server.report_switches_to(verify_holds)
         self._server.pool.schedule_trimming_with(maintain_by)
         self._unconfirmed.schedule_with(maintain_by)
 

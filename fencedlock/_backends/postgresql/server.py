@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from fencedlock._backends.contact import Contact
@@ -67,8 +67,9 @@ BLOCKED = "blocked"
 class Server:
     """The connections, the clock estimate and the floors of one client.
 
-    Any thread may call the methods. ``floors`` is replaced only before the first request,
-    ``_prefix`` only ever changes to one value and the other fields are hints, so there is no mutex.
+    Any thread may call the methods. ``floors`` and ``_on_switch`` are replaced only before the
+    first request, ``_prefix`` only ever changes to one value and the other fields are hints, so
+    there is no mutex.
     """
 
     def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
@@ -78,6 +79,7 @@ class Server:
         self.time: ServerTime = ServerTime()
         self.floors: Floors = Floors()
         self._timeout_seconds = settings.socket_timeout_seconds
+        self._on_switch: Callable[[str], object] = lambda _failover: None
         self._hosts = Hosts(own.target, self._timeout_seconds, self._switch_to)
         self.pool: Pool = Pool(own.target, own.pool_size, self._open, self._hosts.timeout_error)
         self.listening: Listening = Listening(own, self._hosts, self._timeout_seconds, self.value)
@@ -118,7 +120,12 @@ class Server:
         self.time.learn_time(connection.hello.server_us, connection.hello.asked_at)
         return connection
 
+    def report_switches_to(self, on_switch: Callable[[str], object]) -> None:
+        """Set the function to call when the client has moved to another host."""
+        self._on_switch = on_switch
+
     def _switch_to(self, host: Target) -> None:
+        self._on_switch("another host became the primary")
         self.pool.leave_hosts_except(host)
         self.listening.leave_host()
 

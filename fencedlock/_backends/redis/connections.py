@@ -108,8 +108,8 @@ class ConnectionCallbacks(NamedTuple):
     """A connection was opened. It may lead to a different server than the earlier ones."""
     on_failure: Callable[[], object]
     """A connection has failed or the server is unavailable, as happens during a failover."""
-    on_switch: Callable[[], object]
-    """The server is no longer the master."""
+    on_switch: Callable[[str], object]
+    """The server is no longer the master. The argument is that of :meth:`Connections.hang_up`."""
 
 
 class _Retry(NamedTuple):
@@ -401,7 +401,7 @@ class Connections:
         If the server is no longer the master, also shut down all connections.
         """
         if meaning_of(error).meaning is Meaning.MOVED_AWAY:
-            self.hang_up()
+            self.hang_up("the server became a replica")
         ours = self._connector.error_for(error)
         if isinstance(ours, BackendUnavailableError):
             self._callbacks.on_failure()
@@ -620,15 +620,16 @@ class Connections:
         self._closed = True
         self.close_idle()
 
-    def hang_up(self) -> None:
+    def hang_up(self, failover: str) -> None:
         """Shut down all connections, even those in use, because the master has changed.
 
-        Later requests go to whichever server the address resolves to by then.
+        Later requests go to whichever server the address resolves to by then. ``failover`` says
+        what has happened, for the message of a lost lock.
         """
         self._generation += 1
         self._callbacks.on_failure()
         self.shut_down_all()
-        self._callbacks.on_switch()
+        self._callbacks.on_switch(failover)
 
     def shut_down_all(self) -> None:
         """Shut down all connections, even those in use."""

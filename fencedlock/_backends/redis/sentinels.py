@@ -116,7 +116,7 @@ class Sentinels:
         self._mutex = make_mutex()
         self._monitor = Worker(self._watch, "fencedlock-sentinels")
         self._closed = False
-        self._on_switch: Callable[[], object] = lambda: None
+        self._on_switch: Callable[[str], object] = lambda _failover: None
 
     def clients(self) -> tuple[RedisClient, ...]:
         """Return a redis-py client for each sentinel, for diagnostic commands."""
@@ -165,7 +165,7 @@ class Sentinels:
     def _describe_all(self) -> str:
         return numbered(map(self._describe, self._clients))
 
-    def report_switches_to(self, on_switch: Callable[[], object]) -> None:
+    def report_switches_to(self, on_switch: Callable[[str], object]) -> None:
         """Set the function to call, in any thread, when another server has become the master."""
         self._on_switch = on_switch
 
@@ -255,7 +255,7 @@ class Sentinels:
             self._master = reported
         if before is not None and reported.address != before.address:
             logger.info("%s:%d is now the master of %s", *reported.address, self.service_name)
-            self._on_switch()
+            self._on_switch("Sentinel replaced the master in a failover")
         return reported
 
     def _no_master_error(self, errors: list[Exception]) -> Exception:
@@ -342,7 +342,7 @@ class SentinelConnector(Connector):
         for client in self.sentinels.clients():
             Connector(client).probe_address()
 
-    def watch(self, on_switch: Callable[[], object]) -> None:
+    def watch(self, on_switch: Callable[[str], object]) -> None:
         self.sentinels.report_switches_to(on_switch)
 
     def close(self) -> None:

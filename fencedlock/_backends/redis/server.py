@@ -23,7 +23,7 @@ from fencedlock._backends.redis.polling import Polling
 from fencedlock._backends.redis.scripts import Scripts, bulks, pack, scripts_of, whole_ms
 from fencedlock._backends.redis.subscriber import Subscriber
 from fencedlock._backends.server_time import ServerTime
-from fencedlock._core.backend import BackendSettings
+from fencedlock._core.backend import BackendSettings, VerifyHolds
 from fencedlock._core.claims import Claim, Hold, client_id_of
 from fencedlock._core.leases import TRUSTED_FRACTION
 from fencedlock._core.responses import (
@@ -174,7 +174,7 @@ class RedisServer(ServerTime):
         """The subscribers of the client and its event loops, by the client id in their claims."""
         self._subscriber = self._make_subscriber(client_id)
         connector.watch(self.connections.hang_up)
-        self._on_switch: Callable[[], object] = lambda: None
+        self._on_switch: Callable[[str], object] = lambda _failover: None
         self._maintain_by: Callable[[float], object] = lambda _at: None
         self._pipes: SharedWeakSet[Pipe] = SharedWeakSet()
         self._usual_channels = f"{not in_cluster:d} {self._channel_prefix}"
@@ -255,17 +255,17 @@ class RedisServer(ServerTime):
         self.floors = parent.floors.inherited()
 
     def set_callbacks(
-        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
+        self, verify_holds: VerifyHolds, maintain_by: Callable[[float], object]
     ) -> None:
         """See ``Backend.set_callbacks``. The holds are verified whenever the master has changed."""
         self._on_switch = verify_holds
         self._maintain_by = maintain_by
 
-    def _switched(self) -> None:
+    def _switched(self, failover: str) -> None:
         """Disconnect the subscribers from the former master, and report the switch."""
         for subscriber in list(self._subscribers.values()):
             subscriber.hang_up()
-        self._on_switch()
+        self._on_switch(failover)
 
     def _connected_anew(self) -> None:
         """Raise the floor of all locks and check the subscribers, after a connection was opened.

@@ -17,7 +17,7 @@ from fencedlock._backends.redis.connections import MIN_WAIT_SECONDS
 from fencedlock._backends.redis.diagnose import ClusterDiagnosis
 from fencedlock._backends.redis.loop_calls import SubscriberLoopCalls
 from fencedlock._backends.redis.scripts import scripts_of
-from fencedlock._core.backend import Backend, BackendSettings, Listener
+from fencedlock._core.backend import Backend, BackendSettings, Listener, VerifyHolds
 from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.claims import BoundLock, Claim, Hold
 from fencedlock._core.messages import numbered
@@ -48,6 +48,7 @@ class ClusterBackend(Backend):
     """Implements :class:`fencedlock._core.backend.Backend` with one backend for each master."""
 
     capabilities: Capabilities = Capabilities(server="Redis Cluster", features=frozenset(Feature))
+    causes_of_loss: tuple[str, ...] = RedisBackend.causes_of_loss
 
     def __init__(self, nodes: ClusterNodes, settings: BackendSettings, client_id: str) -> None:
         self._seeds = nodes
@@ -183,7 +184,7 @@ class ClusterBackend(Backend):
         self._subscribers.of_client.open(listener, timeout_seconds)
 
     def set_callbacks(
-        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
+        self, verify_holds: VerifyHolds, maintain_by: Callable[[float], object]
     ) -> None:
         self._topology.set_callbacks(verify_holds, maintain_by)
 

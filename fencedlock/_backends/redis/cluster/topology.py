@@ -21,7 +21,7 @@ from fencedlock._backends.redis.cluster.subscribers import Subscribers
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.first_connection import CHECK_ADDRESS
 from fencedlock._backends.redis.scripts import pack
-from fencedlock._core.backend import BackendSettings
+from fencedlock._core.backend import BackendSettings, VerifyHolds
 from fencedlock._core.failures import (
     is_final,
     record_attempt,
@@ -126,11 +126,11 @@ class Topology:
         """Why each node has failed to return a map, since any node last returned one."""
         self._mutex = make_mutex()
         self._is_from_parent = False
-        self._verify_holds: Callable[[], object] = lambda: None
+        self._verify_holds: VerifyHolds = lambda _failover="": None
         self._maintain_by: Callable[[float], object] = lambda _at: None
 
     def set_callbacks(
-        self, verify_holds: Callable[[], object], maintain_by: Callable[[float], object]
+        self, verify_holds: VerifyHolds, maintain_by: Callable[[float], object]
     ) -> None:
         """Store the client's callbacks. Call this before the first request."""
         self._verify_holds = verify_holds
@@ -374,4 +374,4 @@ class Topology:
             self._subscribers.leave(node)
             node.close(0.0)
         if before and {each.master for each in before} - present:
-            self._verify_holds()
+            self._verify_holds("a master of the cluster was replaced or removed")
