@@ -180,7 +180,7 @@ def test_the_monitor_does_not_connect_to_the_sentinels_during_the_first_lookup(
     ask_all = Sentinels._ask_all
 
     def record_and_ask(sentinels: Sentinels, *arguments: Any) -> Any:
-        was_started.append(sentinels._monitor.started)
+        was_started.append(sentinels._monitors[0].started)
         return ask_all(sentinels, *arguments)
 
     monkeypatch.setattr(Sentinels, "_ask_all", record_and_ask)

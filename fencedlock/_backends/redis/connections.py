@@ -177,7 +177,7 @@ class Connections:
         self._handshakes = Handshakes(connector.progress)
         self._closed = False
         self._generation = 0
-        """How often the master is known to have changed."""
+        """How often the client has left a master."""
         self._trim_at = 0.0
         self._has_lost_one = False
         """True if a working connection has ended since the last :meth:`was_disconnected`."""
@@ -364,8 +364,8 @@ class Connections:
         """Handle a failed attempt. Return the next attempt, or raise an error if there is none.
 
         All our requests are safe to repeat. If the server or a middlebox had closed the connection
-        while it was idle, the request is retried at once, and that retry does not count as an
-        attempt.
+        while it was idle, or :meth:`hang_up` has, the request is retried at once, and that retry
+        does not count as an attempt.
         """
         ours: FencedLockError | None = None
         try:
@@ -378,9 +378,9 @@ class Connections:
                 now = now_seconds()
                 timed_out = self._connector.is_timeout(error)
                 cut = self._connector.is_cut(error)
-                closed_while_idle = cut and wire.has_replied
+                was_closed = cut and (wire.has_replied or wire.generation != self._generation)
                 probe_failed = timed_out and wire.timeout_seconds < timeout_seconds
-                if now < until and (closed_while_idle or probe_failed):
+                if now < until and (was_closed or probe_failed):
                     self._callbacks.on_failure()
                     self.close_idle()
                     return _Retry(now, until, attempts)
@@ -543,7 +543,8 @@ class Connections:
             raise_if_handlers(error)
             if not isinstance(error, Exception):
                 raise
-            raise self._connector.connecting_error(error) from error
+            if wire.generation == self._generation or now_seconds() >= until:
+                raise self._connector.connecting_error(error) from error
         if wire.generation != self._generation:  # The connection leads to the former master.
             self.drop(wire)
             return self._open(known, until)
@@ -621,10 +622,11 @@ class Connections:
         self.close_idle()
 
     def hang_up(self, failover: str) -> None:
-        """Shut down all connections, even those in use, because the master has changed.
+        """Shut down all connections, even those in use, because the master changes.
 
         Later requests go to whichever server the address resolves to by then. ``failover`` says
-        what has happened, for the message of a lost lock.
+        what has happened, for the message of a lost lock. It is empty if there is no new master
+        yet.
         """
         self._generation += 1
         self._callbacks.on_failure()

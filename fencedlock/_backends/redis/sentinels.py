@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
 from queue import SimpleQueue
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis.clients import Endpoint, RedisClient
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.errors import words_of
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
+from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.failures import (
     as_final,
     is_final,
@@ -31,6 +34,7 @@ from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import Worker
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import (
+    BackendError,
     BackendMisconfiguredError,
     BackendUnavailableError,
     ConfigurationError,
@@ -53,7 +57,28 @@ Sentinels inform each other of a failover within two seconds.
 """
 
 PAUSE_SECONDS = 0.5
-"""The delay before a retry after subscribing has failed on every sentinel."""
+"""The delay before a retry after subscribing to a sentinel has failed."""
+
+REPLACEMENT_SECONDS = 3.0
+"""The longest time for which the client avoids a healthy master that is being replaced.
+
+That master goes on accepting writes after a replica was promoted, and all of them are lost. A
+sentinel names the new master after about a second, but a failover can be stuck for minutes.
+"""
+
+CHECK_SECONDS = 0.01
+"""The interval at which a thread that waits for the new master checks whether it is known."""
+
+_EVENTS = (
+    "+try-failover",
+    "-odown",  # The master may recover while it is being replaced.
+    "+promoted-slave",  # +switch-master comes only when all replicas follow the new master.
+    "+switch-master",
+    "-failover-abort-no-good-slave",
+    "-failover-abort-not-elected",
+    "-failover-abort-slave-timeout",
+)
+"""The channels on which a sentinel announces the steps of a failover."""
 
 
 class _Master(NamedTuple):
@@ -61,6 +86,13 @@ class _Master(NamedTuple):
 
     epoch: int
     address: Endpoint
+
+
+class _Replacement(NamedTuple):
+    """A sentinel's failover of a master that was healthy when the client learned of it."""
+
+    master: Endpoint
+    seen_at: float
 
 
 class _Report(NamedTuple):
@@ -81,9 +113,11 @@ class Sentinels:
     that is cut off from the others keeps naming the old master. This object also stands in for the
     connection pool of redis-py's connections, which read ``is_master`` and ``check_connection``.
 
-    The monitor thread and any thread that opens a connection query the sentinels. The writers are:
+    Only the sentinel that performs a failover announces its beginning, so each sentinel has a
+    thread that listens to it. These threads, the polling thread and any thread that opens a
+    connection query the sentinels. The writers are:
 
-    - ``_master``: a querying thread, under ``_mutex``.
+    - ``_master``, ``_replacements``: a querying thread, under ``_mutex``.
     - ``_lower_epoch_since``: the same, but it is cleared without the mutex if no sentinel responds.
     - ``_reports``, ``_pending``: any thread, in single operations. They only affect messages.
     - ``_on_switch``: :meth:`report_switches_to`, while the backend is created.
@@ -109,12 +143,17 @@ class Sentinels:
         self._master: _Master | None = None
         self._lower_epoch_since: float | None = None
         """The local time since which most sentinels have agreed on a lower epoch than ours."""
+        self._replacements: dict[str, _Replacement] = {}
+        """The failovers in progress, by the address of their sentinel."""
         self._reports: dict[str, _Report] = {}
         """The result of each sentinel's latest query, by its address."""
         self._pending: dict[str, float] = {}
         """The local time since which each sentinel has owed a response."""
         self._mutex = make_mutex()
-        self._monitor = Worker(self._watch, "fencedlock-sentinels")
+        self._next_poll = Wakeup()
+        self._monitors = [Worker(self._poll, "fencedlock-sentinels")] + [
+            Worker(partial(self._listen, each), "fencedlock-sentinels") for each in self._clients
+        ]
         self._closed = False
         self._on_switch: Callable[[str], object] = lambda _failover: None
 
@@ -140,11 +179,29 @@ class Sentinels:
         try:
             host, port = self._ask_all(timeout_seconds).address
         finally:
-            self._monitor.start()  # Last, so that it reuses the connections to the sentinels.
+            for monitor in self._monitors:  # Last, so that they reuse the connections.
+                monitor.start()
         return self._forced_host or host, port
+
+    def is_replacing_master(self) -> bool:
+        """Return True if a write to the master could be lost in a failover that has begun."""
+        master = self._master
+        since = now_seconds() - REPLACEMENT_SECONDS
+        recent = [each.master for each in list(self._replacements.values()) if each.seen_at > since]
+        return master is not None and master.address in recent
+
+    def wait_for_new_master(self, deadline: Deadline) -> bool:
+        """Wait while :meth:`is_replacing_master`. Return False at the deadline, or once closed."""
+        while self.is_replacing_master():
+            if self._closed or not deadline.left():
+                return False
+            time.sleep(min(CHECK_SECONDS, deadline.left()))
+        return True
 
     def explain_outage(self) -> str:
         """Say why no master can be reached, if the sentinels show that. Otherwise return ""."""
+        if self.is_replacing_master():
+            return "Sentinel is replacing the master, which usually takes about a second"
         reports = [self._report_of(client) for client in self._clients]
         if [each for each in reports if each.is_master_down]:
             return f"The master is down, and no replica has been promoted: {self._describe_all()}"
@@ -166,12 +223,16 @@ class Sentinels:
         return numbered(map(self._describe, self._clients))
 
     def report_switches_to(self, on_switch: Callable[[str], object]) -> None:
-        """Set the function to call, in any thread, when another server has become the master."""
+        """Set the function to call, in any thread, when the client has to leave its master.
+
+        Its argument describes the failover, and is empty if there is no new master yet.
+        """
         self._on_switch = on_switch
 
     def close(self) -> None:
         """Stop monitoring and close the connections. Those in use are closed afterwards."""
         self._closed = True
+        self._next_poll.wake()
         for client in self._clients:
             self._disconnect_if_closed(client)
 
@@ -216,11 +277,13 @@ class Sentinels:
 
     def _ask(self, client: RedisClient) -> _Master | Exception:
         address = address_of(client)
-        self._pending.setdefault(address, now_seconds())
+        asked_at = now_seconds()
+        self._pending.setdefault(address, asked_at)
         try:
             # During a failover, the leading sentinel reports the new epoch together with the old
             # address. The second command returns the new address.
             state = client.sentinel_master(self.service_name)
+            self._note_replacement(address, state, asked_at)
             host, port = client.sentinel_get_master_addr_by_name(self.service_name)
             self._reports[address] = _read_report(state, (_text(host), int(port)))
             return _Master(int(state["config-epoch"]), (_text(host), int(port)))
@@ -232,6 +295,27 @@ class Sentinels:
         finally:
             self._pending.pop(address, None)
             self._disconnect_if_closed(client)
+
+    def _note_replacement(self, sentinel: str, state: Mapping[str, Any], asked_at: float) -> None:
+        """Leave the master if this reply to ``SENTINEL MASTER`` shows that its replacement begins.
+
+        The record stays until the failover ends, so that each failover is waited for only once.
+        """
+        master = (_text(state["ip"]), int(state["port"]))
+        with self._mutex:
+            known = self._replacements.get(sentinel)
+            if "failover_in_progress" not in state["flags"]:
+                if known is not None and known.seen_at < asked_at:  # Otherwise the reply is stale.
+                    self._replacements.pop(sentinel, None)
+                return
+            # Not s_down, which Valkey 9 sets for a moment after SENTINEL FAILOVER.
+            if state["is_odown"] or (known is not None and known.master == master):
+                return
+            self._replacements[sentinel] = _Replacement(master, now_seconds())
+            if self._master is not None and self._master.address != master:
+                return
+        logger.info("Sentinel is replacing %s:%d, the master of %s", *master, self.service_name)
+        self._on_switch("")
 
     def _newest(self, reported: _Master, *, agreed: bool) -> _Master:
         """Return the master with the highest epoch seen so far, and report a change of master.
@@ -279,35 +363,45 @@ class Sentinels:
             return as_final(BackendMisconfiguredError(f"{failure}: {numbered(lasting)}"))
         return as_final(BackendUnavailableError(f"{failure}: {numbered(lasting)}"))
 
-    # --- the monitor thread
+    # --- the monitor threads
 
     @restart_after_errors
-    def _watch(self) -> None:
-        """Subscribe to one sentinel at a time, and poll all of them periodically."""
+    def _poll(self) -> None:
+        """Query all sentinels periodically, and after each of their messages."""
+        self._next_poll.wait(POLL_SECONDS)
         while not self._closed:
-            for client in self._clients:
-                if not self._closed:
-                    self._listen(client)
-            if not self._closed:
+            with suppress(BackendError):  # Callers report this when they need a connection.
+                self._ask_all()
+            self._next_poll.wait(POLL_SECONDS)
+
+    @restart_after_errors
+    def _listen(self, client: RedisClient) -> None:
+        """Stay subscribed to one sentinel."""
+        while not self._closed:
+            try:
+                self._read_messages(client)
+            except Exception as error:
+                logger.debug("can't subscribe to a sentinel: %s", error)
                 time.sleep(PAUSE_SECONDS)
 
-    def _listen(self, client: RedisClient) -> None:
-        channel = client.pubsub(ignore_subscribe_messages=True)
-        try:
-            # The leading sentinel names the new master as soon as it is promoted, but sends
-            # +switch-master only when all replicas follow the new master.
-            channel.subscribe("+switch-master", "+promoted-slave")
+    def _read_messages(self, client: RedisClient) -> None:
+        with closing(client.pubsub()) as channel:
+            channel.subscribe(*_EVENTS)
             while not self._closed:
-                self._ask_all()
-                channel.get_message(timeout=POLL_SECONDS)
-        except Exception as error:
-            logger.debug("can't subscribe to a sentinel: %s", error)
-        finally:
-            channel.close()
+                message = channel.get_message(timeout=POLL_SECONDS)
+                if message is None or self._closed:
+                    continue
+                # Until the last subscription is confirmed, a message may have been missed.
+                if message["type"] == "message" or message["data"] == len(_EVENTS):
+                    self._ask(client)  # The polling thread may be waiting for a slow sentinel.
+                    self._next_poll.wake()
 
 
 class SentinelConnector(Connector):
-    """Opens connections to the master that the sentinels name, and verifies its role."""
+    """Opens connections to the master that the sentinels name, and verifies its role.
+
+    While the sentinels replace a healthy master, a new connection waits for the new master.
+    """
 
     def __init__(
         self, client: RedisClient, contact: Contact | None = None, password: Password | None = None
@@ -315,6 +409,19 @@ class SentinelConnector(Connector):
         # A master that the sentinels name can only be failing over.
         super().__init__(client, password=password)
         self.sentinels: Sentinels = Sentinels(client, self._package, contact or self._contact)
+        self.waits_for_new_master: bool = True
+
+    def without_waiting(self) -> Self:
+        """Return a copy that also connects to a master that is being replaced."""
+        other = copy.copy(self)
+        other.waits_for_new_master = False
+        return other
+
+    def open(self, wire: Wire, timeout_seconds: float) -> None:
+        deadline = Deadline(timeout_seconds)
+        if self.waits_for_new_master and not self.sentinels.wait_for_new_master(deadline):
+            raise self.unfinished_error()
+        super().open(wire, socket_timeout_for(deadline))
 
     def __call__(self) -> ClientConnection:
         connection = super().__call__()
@@ -341,9 +448,6 @@ class SentinelConnector(Connector):
     def probe_address(self) -> None:
         for client in self.sentinels.clients():
             Connector(client).probe_address()
-
-    def watch(self, on_switch: Callable[[str], object]) -> None:
-        self.sentinels.report_switches_to(on_switch)
 
     def close(self) -> None:
         self.sentinels.close()
