@@ -35,12 +35,13 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             shared_locks: bool = False,
             slow_links: bool = False,
             is_busy: bool = False,
+            is_planned: bool = False,
         ) -> Report:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flrun")))
             target = TARGETS[kind](folder)
             reasons = {
                 nemesis: why_not(target, nemesis.name)
-                for nemesis in (*target.nemeses, SHORT_OUTAGE)
+                for nemesis in (*target.known_nemeses(is_planned=is_planned), SHORT_OUTAGE)
                 if nemesis.name in nemeses
             }
             possible = [nemesis for nemesis, reason in reasons.items() if reason is None]
@@ -57,6 +58,7 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
                 shared_locks=shared_locks,
                 slow_links=slow_links,
                 is_busy=is_busy,
+                is_planned=is_planned,
                 idle_seconds=idle_seconds_for(seconds),
             )
             if model:

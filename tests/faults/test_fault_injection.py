@@ -18,10 +18,11 @@ from tests.tools.faults.application import FILTER, HANDLER, HANDLER_LOCK
 from tests.tools.faults.history import OK, load
 from tests.tools.faults.rules import FAILOVERS
 from tests.tools.faults.run import Report
-from tests.tools.faults.targets import TARGETS
+from tests.tools.faults.targets import MAINTAINED, TARGETS
 from tests.tools.faults.targets.cluster import ClusterTarget
 from tests.tools.faults.targets.etcd import EtcdClusterTarget
 from tests.tools.faults.targets.postgresql import PgBouncerTarget
+from tests.tools.faults.targets.postgresql_standbys import StandbysTarget
 from tests.tools.faults.targets.quorum import QuorumTarget
 from tests.tools.faults.targets.redis import RedisTarget
 from tests.tools.faults.targets.sentinel import SentinelTarget
@@ -38,6 +39,11 @@ NAMES = tuple(
 OF_POSTGRESQL = [kind for kind in TARGETS if kind.startswith(("postgresql", "pgbouncer"))]
 FIRST_SERVERS = ["valkey", "etcd35"]
 OTHER_SERVERS = [kind for kind in TARGETS if kind not in OF_POSTGRESQL + FIRST_SERVERS]
+PLANNED_WORK = tuple(
+    operation.name
+    for target in (SentinelTarget, ClusterTarget, EtcdClusterTarget, StandbysTarget)
+    for operation in target.planned_work
+)
 SURVIVABLE = tuple(name for name in NAMES if name != "step-server-clock")
 """The faults under which the servers are expected to keep all guarantees."""
 
@@ -101,6 +107,19 @@ def test_no_lock_is_lost_to_a_bad_application_and_short_outages(
     assert report.losses == 0
     misbehaved = report.application.blocked + report.application.raised
     assert misbehaved.keys() & {FILTER, HANDLER, HANDLER_LOCK}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", MAINTAINED)
+def test_planned_work_loses_no_lock_and_fails_no_call(
+    kind: str, run: Callable[..., Report]
+) -> None:
+    """A run of zero seconds does each operation once."""
+    report = run(kind, PLANNED_WORK, 1, 0.0, is_planned=True)
+    assert not report.violations, "\n".join(map(str, report.violations))
+    assert report.faults == len(report.nemeses) >= 3
+    assert report.grants > 0
 
 
 @pytest.mark.slow

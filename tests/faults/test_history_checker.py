@@ -33,6 +33,7 @@ from tests.tools.faults.stories import Story
 
 LETTERS = "abcdef"
 SLOW_LINKS = replace(BOUNDS, round_trip_seconds=0.3, has_ample_lease=True)
+PLANNED = replace(BOUNDS, has_ample_lease=True, is_planned=True)
 
 
 def broken(history: History, bounds: Bounds = BOUNDS) -> set[str]:
@@ -273,6 +274,35 @@ def tells_needless_losses_of_a_shared_lock(story: Story) -> None:
     story.tell(8, "a/0", NOTE, "share ends", token=7, grant=9, deadline=7, lost="expired")
 
 
+def tells_planned_work_with_a_lost_lock(story: Story) -> None:
+    story.fault("switchover", 5, 9, "*")
+    tells_needless_losses(story)
+
+
+def tells_planned_work_with_a_lost_shared_lock(story: Story) -> None:
+    story.fault("switchover", 5, 9, "*")
+    tells_needless_losses_of_a_shared_lock(story)
+
+
+def tells_planned_work_with_a_shared_lock_lost_at_its_release(story: Story) -> None:
+    story.tell(8, "a/0", NOTE, "share lost")
+
+
+def tells_planned_work_with_an_overlap_that_other_runs_excuse(story: Story) -> None:
+    story.fault("fail-over", 2.5, 2.6, "*", breaks_exclusion=True)
+    tells_exclusion(story)
+
+
+def tells_planned_work_with_a_failed_call(story: Story) -> None:
+    story.fault("switchover", 1, 12, "*")
+    got = {"why": "BackendUnavailableError"}
+    story.operation("a/0", "acquire", 1, 11, {"timeout": 10}, FAIL, got)
+
+
+def tells_planned_work_with_a_failed_call_for_a_shared_lock(story: Story) -> None:
+    story.operation("a/0", "take", 1, 2, {"timeout": 10}, FAIL)
+
+
 def tells_sessions(story: Story) -> None:
     story.tell(1, "run", NOTE, "sessions", count=rules.MAX_SESSIONS + 1)
 
@@ -287,7 +317,8 @@ def tells_contenders(story: Story) -> None:
 def test_a_rule_finds_its_violation(tell: Callable[[Story], None]) -> None:
     story = Story()
     tell(story)
-    (found,) = broken(story.history(), SLOW_LINKS if "needless" in tell.__name__ else BOUNDS)
+    bounds = SLOW_LINKS if "needless" in tell.__name__ else BOUNDS
+    (found,) = broken(story.history(), PLANNED if "planned" in tell.__name__ else bounds)
     assert tell.__name__.startswith(f"tells_{found.replace(' ', '_').replace('-', '_')}")
 
 
@@ -300,6 +331,14 @@ def test_every_rule_has_an_example_violation() -> None:
 
 
 # --- faults that excuse a violation
+
+
+def test_a_call_that_does_not_wait_may_fail_during_planned_work() -> None:
+    story = Story()
+    story.fault("fast-restart", 1, 3, "*")
+    story.operation("a/0", "acquire", 1, 2, {"timeout": 0}, FAIL, {"why": "busy"})
+    story.release("a/0", 9, 9.1, story.acquire("a/0", 2, 8, token=7, timeout=10))
+    assert broken(story.history(), PLANNED) == set()
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from tests.tools.faults.nemeses import BAD_APPLICATION, SHORT_OUTAGE, Nemesis
 from tests.tools.faults.plants import PLANTS
 from tests.tools.faults.report import write_table
 from tests.tools.faults.run import Report, Run, prepared_stores, why_not
-from tests.tools.faults.targets import DEPLOYMENTS, TARGETS
+from tests.tools.faults.targets import DEPLOYMENTS, MAINTAINED, TARGETS
 from tests.tools.faults.targets.base import Target
 
 ALONE_FRACTION = 0.4
@@ -98,16 +98,17 @@ def main() -> int:
         help="make one run with only bad-application and short outages, which must lose no lock",
     )
     parser.add_argument(
+        "--planned",
+        action="store_true",
+        help="make one run with only planned work, which must lose no lock and fail no call",
+    )
+    parser.add_argument(
         "--idle-seconds",
         type=float,
         help="how long a released record lives (default: a tenth of the run, from 1 to 60)",
     )
     options = parser.parse_args()
-    needs_links = options.slow_links or options.short_outages
-    if needs_links and options.target.startswith(("sentinel", "cluster", "deployments")):
-        parser.error("this option does not work with Sentinel and Cluster, which bypass the links")
-    if options.busy and not options.target.startswith(("postgresql", "pgbouncer", "etcd")):
-        parser.error("--busy works only with PostgreSQL and etcd")
+    _check_target(parser, options)
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # Outages are the purpose of a run.
     if options.crowded:
         os.environ[crowds.VARIABLE] = "1"
@@ -128,6 +129,7 @@ def main() -> int:
                     shared_locks=shared_locks,
                     slow_links=options.slow_links,
                     is_busy=options.busy,
+                    is_planned=options.planned,
                     idle_seconds=options.idle_seconds or new_names.idle_seconds_for(seconds),
                 )
                 if options.model:
@@ -153,11 +155,21 @@ def main() -> int:
     return 1 if any(report.violations for report in reports) else 0
 
 
+def _check_target(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    needs_links = options.slow_links or options.short_outages
+    if needs_links and options.target.startswith(("sentinel", "cluster", "deployments")):
+        parser.error("this option does not work with Sentinel and Cluster, which bypass the links")
+    if options.busy and not options.target.startswith(("postgresql", "pgbouncer", "etcd")):
+        parser.error("--busy works only with PostgreSQL and etcd")
+    if options.planned and options.target not in (*MAINTAINED, "deployments"):
+        parser.error(f"--planned works only with {', '.join(MAINTAINED)} and deployments")
+
+
 def _plan(options: argparse.Namespace) -> Iterator[Plan]:
     if options.target != "deployments":
         yield from _plan_for(options.target, options.nemeses, options.shared_locks, options)
         return
-    for kind in DEPLOYMENTS:
+    for kind in MAINTAINED if options.planned else DEPLOYMENTS:
         yield from _plan_for(kind, "all", False, options)
         if kind != "quorum":  # it has no shared locks
             yield from _plan_for(kind, "all", True, options)
@@ -174,8 +186,10 @@ def _plan_for(
         harmless = (BAD_APPLICATION, SHORT_OUTAGE)
         yield Plan(first, harmless, options.seconds, options.seed, shared_locks)
         return
+    if options.planned and names in ("", "all"):
+        names = ",".join(nemesis.name for nemesis in first.planned_work)
     possible = []
-    for nemesis in first.nemeses:
+    for nemesis in first.known_nemeses(is_planned=options.planned):
         reason = why_not(first, nemesis.name)
         if reason is None:
             possible.append(nemesis)

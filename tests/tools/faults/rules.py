@@ -76,6 +76,10 @@ WAITS = ("acquire", "take")
 """The operations that ask for a lock, and for a shared lock."""
 
 
+AMPLE_TIMEOUT_SECONDS = 10.0
+"""A call with this timeout must not fail because of planned work."""
+
+
 @dataclass(frozen=True)
 class Bounds:
     """The lengths of time that promises depend on, in seconds."""
@@ -99,6 +103,8 @@ class Bounds:
     """True if neither a slow link nor a busy machine can use up a lease."""
     may_undo_releases: bool = False
     """True if a release does not wait for the disk. The bystanders check that it is repeated."""
+    is_planned: bool = False
+    """True if the run does only planned work, and the contenders keep no lock from each other."""
 
     @property
     def settle_seconds(self) -> float:
@@ -582,19 +588,40 @@ def needless_losses(history: History, bounds: Bounds) -> Found:
     if not bounds.has_ample_lease:
         return
     hitting = _hitting(history, but=HARMLESS)
-    losses = [
-        (hold.who, hold.lock, hold.grant, min(hold.lost_at, hold.told_at)) for hold in history.holds
-    ]
-    losses += [
-        (event.who, event.lock, event.data["token"], event.at)
-        for event in history.notes
-        if event.what == "share ends" and event.data["lost"]
-    ]
-    for who, lock, token, at in losses:
-        if at == math.inf or history.may_be_forced(lock, token, at):
+    for who, lock, token, at in _losses(history):
+        if history.may_be_forced(lock, token, at):
             continue
         if not hitting(who).meet(at - bounds.lease_seconds - bounds.settle_seconds, at):
             yield f"{who} has lost {lock} with token {token} by {at:.6f}, without a cause"
+
+
+def planned_work(history: History, bounds: Bounds) -> Found:
+    """During planned work, no lock is lost or has two holders, and each call with a timeout of 10 s
+    gets its lock. Nothing excuses a violation.
+    """
+    if not bounds.is_planned:
+        return
+    for who, lock, token, at in _losses(history):
+        yield f"{who} has lost {lock} with token {token} by {at:.6f}"
+    for event in history.notes:
+        if event.what == "share lost":
+            yield f"{event.who} has lost {event.lock} by its release at {event.at:.6f}"
+    for one, other, _ in overlaps(history):
+        yield f"{_said(one)} overlaps {_said(other)}"
+    for call in history.operations:
+        is_patient = (call.given.get("timeout") or 0) >= AMPLE_TIMEOUT_SECONDS
+        if call.what in WAITS and is_patient and call.outcome != OK:
+            yield f"{_did(call)} has failed: {call.got}"
+
+
+def _losses(history: History) -> Iterator[tuple[str, str, int, float]]:
+    """Yield the holder, the lock and the token of each lost hold, and when the loss was noticed."""
+    for hold in history.holds:
+        if (at := min(hold.lost_at, hold.told_at)) < math.inf:
+            yield hold.who, hold.lock, hold.grant, at
+    for event in history.notes:
+        if event.what == "share ends" and event.data["lost"]:
+            yield event.who, event.lock, event.data["token"], event.at
 
 
 def write_order(history: History, bounds: Bounds) -> Found:
@@ -854,6 +881,7 @@ RULES: dict[str, Rule] = {
     "renewals": renewals,
     "forced releases": forced_releases,
     "needless losses": needless_losses,
+    "planned work": planned_work,
     "write order": write_order,
     "read-modify-write": read_modify_write,
     "stable reads": stable_reads,

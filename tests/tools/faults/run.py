@@ -27,7 +27,7 @@ import fencedlock
 from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._platform.clock import now_seconds
 from tests.support.waiting import eventually
-from tests.tools.faults import application, busy_service, hosts, new_names
+from tests.tools.faults import application, busy_service, hosts, new_names, planned
 from tests.tools.faults.history import NOTE, OK, History, Recorder, Violation, load
 from tests.tools.faults.hosts import Host
 from tests.tools.faults.nemeses import SHORT_OUTAGE, Nemesis
@@ -55,6 +55,7 @@ from tests.tools.faults.worker import Settings, inspect
 
 SLOTS = 3
 LOCKS = ("fair", "mixed")
+OWN_LOCKS = tuple(name for number in range(SLOTS) for name in own_locks(f"p{number}"))
 POLL_SECONDS = 0.05
 PROBED_WINDOWS = 10
 """The new names of this many last windows are probed after the run."""
@@ -211,6 +212,7 @@ class Run:
         shared_locks: bool = False,
         slow_links: bool = False,
         is_busy: bool = False,
+        is_planned: bool = False,
         idle_seconds: float = new_names.MAX_IDLE_SECONDS,
     ) -> None:
         self.target = target
@@ -228,9 +230,14 @@ class Run:
         if is_busy and isinstance(target, PostgreSQLTarget):
             target.configure(busy_service.SERVER_SETTINGS)
         self.slow_links = slow_links
-        if slow_links or SHORT_OUTAGE in nemeses:
-            target.use_ample_lease(LEASE_SECONDS, SOCKET_TIMEOUT_SECONDS)
-            self.names += tuple(name for number in range(SLOTS) for name in own_locks(f"p{number}"))
+        self.is_planned = is_planned
+        if slow_links or is_planned or SHORT_OUTAGE in nemeses:
+            lease_seconds = planned.LEASE_SECONDS if is_planned else LEASE_SECONDS
+            target.use_ample_lease(lease_seconds, SOCKET_TIMEOUT_SECONDS)
+            self.names += OWN_LOCKS
+        if is_planned:
+            target.use_production_timing()
+            target.bounds = dataclasses.replace(target.bounds, is_planned=True)
         if slow_links:
             longest_seconds = max(itertools.chain(*ROUND_TRIPS_SECONDS))
             target.bounds = dataclasses.replace(target.bounds, round_trip_seconds=longest_seconds)
@@ -263,6 +270,7 @@ class Run:
             threads = [
                 threading.Thread(target=self._haunt, args=(nemesis,), name=nemesis.name)
                 for nemesis in self.nemeses
+                if not self.is_planned
             ]
             if self.slow_links:
                 threads.append(threading.Thread(target=self._vary_round_trips, name="round trips"))
@@ -270,7 +278,10 @@ class Run:
             witness = threading.Thread(target=self._witness, name="witness")
             for thread in (witness, *threads):
                 thread.start()
-            self._ending.wait(seconds)
+            if self.is_planned:
+                self._maintain(seconds)
+            else:
+                self._ending.wait(seconds)
             self._ending.set()
             for thread in (*threads, witness):
                 thread.join()
@@ -318,6 +329,7 @@ class Run:
                 shared_locks=self.shared_locks,
                 slow_links=self.slow_links,
                 is_busy=self.is_busy,
+                is_planned=self.is_planned,
                 keeps_own_locks=self.target.bounds.has_ample_lease,
                 idle_seconds=self.schedule.idle_seconds,
                 shortens_records=self.replay is None,  # It knows only the unchanged scripts.
@@ -332,6 +344,9 @@ class Run:
         # On a busy machine, a short run could otherwise be over before the imports are.
         logs = [self._events / f"{slot.process}.jsonl" for slot in self.slots]
         eventually(lambda: all(log.exists() for log in logs))
+        if self.is_planned:  # A client that has never reached its server does not retry.
+            with self._connect() as client:
+                eventually(lambda: all(client.inspect(name).locked for name in OWN_LOCKS))
 
     def _port(self, place: int) -> int:
         return self.target.ports()[place]
@@ -346,11 +361,25 @@ class Run:
         rng = random.Random(f"{self.seed} {nemesis.name}")
         pause = self.target.lease_seconds * (0.2 + 0.25 * len(self.nemeses))
         while not self._ending.wait(rng.uniform(0.3, 1.7) * pause):
-            try:
-                self._inflict(nemesis, rng)
-            except Exception:  # the fault did not happen, so the run does not test it
-                self.note("unexpected", text=f"{nemesis.name} failed: {traceback.format_exc()}")
-                self._ending.set()  # The servers may be in a state that no other nemesis expects.
+            self._strike(nemesis, rng)
+
+    def _maintain(self, seconds: float) -> None:
+        """Do the operations one at a time, for this long, but each of them at least once."""
+        rng = random.Random(f"{self.seed} operator")
+        until = now_seconds() + seconds
+        order = rng.sample(self.nemeses, len(self.nemeses))
+        for done, nemesis in enumerate(itertools.cycle(order)):
+            is_over = done >= len(order) and now_seconds() >= until
+            if is_over or self._ending.wait(rng.uniform(*planned.PAUSE_SECONDS)):
+                return
+            self._strike(nemesis, rng)
+
+    def _strike(self, nemesis: Nemesis, rng: random.Random) -> None:
+        try:
+            self._inflict(nemesis, rng)
+        except Exception:  # the fault did not happen, so the run does not test it
+            self.note("unexpected", text=f"{nemesis.name} failed: {traceback.format_exc()}")
+            self._ending.set()  # The servers may be in a state that no other nemesis expects.
 
     def _inflict(self, nemesis: Nemesis, rng: random.Random) -> None:
         seconds = rng.uniform(*nemesis.leases) * self.target.lease_seconds
@@ -414,13 +443,14 @@ class Run:
 
     def _end(self) -> None:
         """When all faults are healed, kill one process, let the others end, and record whatever is
-        left.
+        left. A run of planned work kills no process.
         """
         bounds = self.target.bounds
         time.sleep(self.target.lease_seconds / 2)
-        doomed = self.slots[self.seed % SLOTS]
-        self._recorder.write("run", NOTE, "killed", process=doomed.process)
-        doomed.kill()
+        doomed = None if self.is_planned else self.slots[self.seed % SLOTS]
+        if doomed is not None:
+            self._recorder.write("run", NOTE, "killed", process=doomed.process)
+            doomed.kill()
         since = now_seconds() - PROBED_WINDOWS * new_names.WINDOW_SECONDS
         names = [*self.names, *self.schedule.names_from(since, PROBED_WINDOWS + 1)]
         if self.is_busy:
@@ -452,7 +482,8 @@ class Run:
             return f"a probe does not get the lock: {client.inspect(name)}"
         lock.release()
         lease_seconds = bounds.lease_seconds + bounds.expiry_seconds + bounds.clock_step_seconds
-        time.sleep(max(0.0, healed_at + lease_seconds - now_seconds()))
+        if not self.is_planned or self.target.leftovers(name):
+            time.sleep(max(0.0, healed_at + lease_seconds - now_seconds()))
         # A replica that was told to take over may do so only now.
         if lock.acquire(timeout=bounds.settle_seconds):
             lock.release()

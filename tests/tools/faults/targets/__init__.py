@@ -48,3 +48,6 @@ DEPLOYMENTS = (
     *("pgbouncer", "pgbouncer-listen"),
 )
 """One target for each way to deploy the lock servers. The others differ only in their versions."""
+
+MAINTAINED = ("sentinel", "cluster", "etcd-cluster", "postgresql-sync", "postgresql-async")
+"""The deployments for ``--planned``."""

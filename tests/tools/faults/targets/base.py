@@ -29,8 +29,19 @@ class Target(ABC):
     """The servers. Each can be killed, frozen, resumed, and restarted with its data."""
     nemeses: tuple[Nemesis, ...]
     """The nemeses that this target supports, both generic and server-specific."""
+    planned_work: tuple[Nemesis, ...] = ()
+    """The operations of ``--planned``."""
     clock: WallClock | None = None
     """The adjustable wall clock of one or more servers, or None if there is no such clock."""
+
+    def known_nemeses(self, *, is_planned: bool) -> tuple[Nemesis, ...]:
+        """Return the nemeses that a run may choose by their names.
+
+        A run of planned work may also choose a fault, to show that its rule detects the damage.
+        """
+        work = self.planned_work if is_planned else ()
+        names = {nemesis.name for nemesis in work}
+        return (*work, *(nemesis for nemesis in self.nemeses if nemesis.name not in names))
 
     def use_clock(self) -> None:  # noqa: B027 (most targets have nothing to do)
         """Prepare the servers, before they start, for a run that sets :attr:`clock`."""
@@ -40,6 +51,9 @@ class Target(ABC):
         self.lease_seconds = lease_seconds
         self.socket_timeout_seconds = socket_timeout_seconds
         self.bounds = replace(self.bounds, lease_seconds=lease_seconds, has_ample_lease=True)
+
+    def use_production_timing(self) -> None:  # noqa: B027 (most targets have nothing to do)
+        """Before the servers start, undo the settings that make them detect failures quickly."""
 
     def followers(self) -> Sequence[Any]:
         """Return the servers that are not a leader or master. The default is all servers."""

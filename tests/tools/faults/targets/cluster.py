@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import subprocess
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +13,15 @@ import redis
 from redis.crc import key_slot
 
 from fencedlock._platform.clock import now_seconds
-from tests.support.servers import form_cluster, moving_slot, replicate_in_cluster, wait_for
+from tests.support.servers import (
+    form_cluster,
+    id_in_cluster,
+    moving_slot,
+    replicate_in_cluster,
+    system_program,
+    wait_for,
+)
+from tests.tools.faults import planned
 from tests.tools.faults.nemeses import EVERYBODY, Deed, Nemesis
 from tests.tools.faults.targets.redis import Server, servers_in
 from tests.tools.faults.targets.replicated import ReplicatedTarget
@@ -21,6 +30,7 @@ if TYPE_CHECKING:
     from tests.tools.faults.run import Run
 
 MASTERS = 3
+RESHARDED_SLOTS = 200
 
 
 def fail_over(run: Run, rng: random.Random) -> Deed:
@@ -55,6 +65,21 @@ def move_slot(run: Run, rng: random.Random) -> Deed:
         target.settle()
 
 
+def reshard(run: Run, rng: random.Random) -> None:
+    """Move slots away from the master that has the most, with ``redis-cli --cluster reshard``."""
+    target = _target(run)
+    source = max(target.masters(), key=Node.count_slots)
+    to = rng.choice([node for node in target.masters() if node is not source])
+    wait_for(lambda: source.manage("check").returncode == 0, "the nodes disagree about the slots")
+    done = source.manage(
+        "reshard",
+        *("--cluster-from", id_in_cluster(source), "--cluster-to", id_in_cluster(to)),
+        *("--cluster-slots", str(RESHARDED_SLOTS), "--cluster-yes"),
+    )
+    assert done.returncode == 0, done.stdout[-1000:] + done.stderr
+    target.settle()
+
+
 class Node(Server):
     """A node of the cluster."""
 
@@ -62,6 +87,17 @@ class Node(Server):
         """Return a client of the whole cluster."""
         given: Any = settings
         return redis.cluster.RedisCluster(host="127.0.0.1", port=self.port, **given)
+
+    def count_slots(self) -> int:
+        """Return how many hash slots this master has."""
+        with self.node_client() as raw:
+            ranges = raw.execute_command("CLUSTER", "SLOTS")
+        return sum(last - first + 1 for first, last, owner, *_ in ranges if owner[1] == self.port)
+
+    def manage(self, command: str, *options: str) -> subprocess.CompletedProcess[str]:
+        """Run a command of ``redis-cli --cluster``."""
+        words = ["redis-cli", "--cluster", command, f"127.0.0.1:{self.port}", *options]
+        return subprocess.run(words, capture_output=True, text=True)
 
 
 class ClusterTarget(ReplicatedTarget):
@@ -73,6 +109,11 @@ class ClusterTarget(ReplicatedTarget):
         Nemesis("fail-over", fail_over, (0, 0.5)),
         Nemesis("move-slot", move_slot, (0, 1.5)),
     )
+    planned_work = (
+        Nemesis("switchover", fail_over, (0, 0)),
+        planned.operation("reshard", reshard),
+        Nemesis("move-slot", move_slot, (0, 0)),  # A resharding seldom hits the contended locks.
+    )
 
     members: list[Node]
 
@@ -81,6 +122,14 @@ class ClusterTarget(ReplicatedTarget):
         self.members = servers_in(folder, 2 * MASTERS, Node)
         for node in self.members:
             node.settings |= {"cluster-enabled": "yes", "cluster-node-timeout": "1000"}
+
+    def use_production_timing(self) -> None:
+        for node in self.members:
+            node.settings["cluster-node-timeout"] = str(planned.DETECTION_MS)
+
+    def why_not(self, nemesis: str) -> str | None:
+        is_missing = nemesis == "reshard" and system_program("redis-cli") is None
+        return "the system has no redis-cli" if is_missing else None
 
     def master_for(self, name: str) -> Node:
         return self.master_of(_slot_of(name))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from tests.support.postgresql_programs import process_folder
 from tests.support.postgresql_servers import PostgreSQLLockServer, ReplicationChain, any_postgresql
-from tests.tools.faults import clocks
+from tests.support.servers import wait_for
+from tests.tools.faults import clocks, planned
 from tests.tools.faults.bystanders import Bystander, bystander_of
 from tests.tools.faults.nemeses import EVERYBODY, Deed, Nemesis
 from tests.tools.faults.registers import LOCK_DATABASE
@@ -180,6 +183,49 @@ def _follow(run: Run, bystander: Bystander) -> None:
     run.note("failover", has_found_primary=has_found_primary, lost=lost)
 
 
+def restart_fast(run: Run, rng: random.Random) -> None:
+    """Shut down the primary in fast mode, and start it again."""
+    chain = _chain(run)
+    chain.primary.shut_down()
+    chain.primary.start()
+    chain.catch_up()
+
+
+def switch_over(run: Run, rng: random.Random) -> None:
+    """Shut down the primary, which first sends all its commits to the standby, and promote that."""
+    chain = _chain(run)
+    chain.catch_up()
+    chain.primary.shut_down()
+    chain.promote_standby()
+    chain.rebuild_old_primary()
+    chain.catch_up()
+
+
+def vacuum_full(run: Run, rng: random.Random) -> None:
+    """Rewrite all tables with ``vacuumdb --full``, again if that runs into its ``lock_timeout``."""
+
+    def is_done() -> bool:
+        done = _run_client(run, "vacuumdb", "--full", PGOPTIONS="-c lock_timeout=1s")
+        assert done.returncode == 0 or "lock timeout" in done.stderr, done.stderr
+        return done.returncode == 0
+
+    wait_for(is_done, "VACUUM FULL does not get its locks")
+
+
+def dump(run: Run, rng: random.Random) -> None:
+    """Back up the database with ``pg_dump``."""
+    done = _run_client(run, "pg_dump")
+    assert done.returncode == 0, done.stderr
+
+
+def _run_client(
+    run: Run, program: str, *options: str, **variables: str
+) -> subprocess.CompletedProcess[str]:
+    primary = _chain(run).primary
+    command = [str(primary.programs / program), *options, f"--dbname={primary.url}"]
+    return subprocess.run(command, capture_output=True, text=True, env=os.environ | variables)
+
+
 FAILOVERS = (
     Nemesis("kill-primary", kill_primary, (0, 0.5)),
     Nemesis("freeze-primary", freeze_primary, (0, 1.5)),
@@ -192,6 +238,12 @@ class StandbysTarget(PostgreSQLTarget):
 
     lease_seconds = 1.5  # long enough to keep a lock during a failover
     is_synchronous: bool
+    planned_work = (
+        planned.operation("fast-restart", restart_fast),
+        planned.operation("switchover", switch_over),
+        planned.operation("vacuum-full", vacuum_full),
+        planned.operation("dump", dump),
+    )
 
     def __init__(self, folder: Path, programs: str = "") -> None:
         self.folder = folder

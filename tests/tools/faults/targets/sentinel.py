@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import redis
 
 from tests.support.servers import SentinelService, wait_for
+from tests.tools.faults import planned
 from tests.tools.faults.nemeses import EVERYBODY, Deed, Nemesis
 from tests.tools.faults.targets.redis import Server, servers_in
 from tests.tools.faults.targets.replicated import ReplicatedTarget
@@ -31,6 +32,47 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
         run.target.settle()
 
 
+def switch_over(run: Run, rng: random.Random) -> None:
+    """Pause the master's writes, fail over, and make the old master a replica of the new one."""
+    service = _ready_service(run)
+    old = service.master
+    with old.client() as master, redis.Redis(port=rng.choice(service.sentinels).port) as sentinel:
+
+        def master_port() -> int:
+            return int(sentinel.sentinel_get_master_addr_by_name(service.name, True)[1])
+
+        master.execute_command("CLIENT", "PAUSE", 10_000, "WRITE")
+        sentinel.execute_command("SENTINEL", "FAILOVER", service.name)
+        wait_for(lambda: master_port() != old.port, "the sentinel promotes no replica")
+        master.replicaof("127.0.0.1", str(master_port()))
+        master.execute_command("CLIENT", "UNPAUSE")
+        master.config_rewrite()
+    _ready_service(run)
+
+
+def reboot_replica(run: Run, rng: random.Random) -> None:
+    """Shut down a replica, and start it again."""
+    replica = rng.choice(run.target.followers())
+    replica.shut_down()
+    replica.start()
+    _ready_service(run)
+
+
+def reboot_sentinels(run: Run, rng: random.Random) -> None:
+    """Shut down each sentinel in turn, and start it again."""
+    for sentinel in _ready_service(run).sentinels:
+        sentinel.shut_down()
+        sentinel.start()
+        _ready_service(run)
+
+
+def _ready_service(run: Run) -> SentinelService:
+    """Wait until the service is ready for the next step of planned work, and return it."""
+    assert isinstance(run.target, SentinelTarget)
+    wait_for(run.target.service.can_fail_over, "the sentinels do not see two healthy replicas")
+    return run.target.service
+
+
 class SentinelTarget(ReplicatedTarget):
     """A Sentinel deployment, in which one master stores all locks.
 
@@ -42,18 +84,30 @@ class SentinelTarget(ReplicatedTarget):
         *ReplicatedTarget.nemeses,
         Nemesis("fail-over", fail_over, (0, 0.5), breaks_exclusion=True, aftermath_leases=1),
     )
+    planned_work = (
+        planned.operation("switchover", switch_over),
+        planned.operation("reboot-replica", reboot_replica),
+        planned.operation("reboot-sentinels", reboot_sentinels),
+    )
     service: SentinelService
 
     def __init__(self, folder: Path, *, confirmed: bool = False) -> None:
         self.kind = "sentinel-confirmed" if confirmed else "sentinel"
         self.folder = folder
         self._confirmed = confirmed
+        self._sentinel_settings: dict[str, int] = {}
         if confirmed:
             self.nemeses = tuple(
                 replace(nemesis, breaks_exclusion=False, aftermath_leases=0)
                 for nemesis in self.nemeses
             )
         self.members = servers_in(folder, 3, Server)
+
+    def use_production_timing(self) -> None:
+        self._sentinel_settings = {
+            "down-after-milliseconds": planned.DETECTION_MS,
+            "failover-timeout": 180_000,  # the default
+        }
 
     def master_for(self, _name: str) -> Any:
         return self.service.master
@@ -69,6 +123,8 @@ class SentinelTarget(ReplicatedTarget):
     def start(self) -> None:
         super().start()
         self.service = SentinelService([*self.members])
+        for setting, value in self._sentinel_settings.items():
+            self.service.configure(setting, value)
         self.settle()
 
     def stop(self) -> None:
