@@ -45,8 +45,8 @@ def switch_over(run: Run, rng: random.Random) -> None:
         sentinel.execute_command("SENTINEL", "FAILOVER", service.name)
         wait_for(lambda: master_port() != old.port, "the sentinel promotes no replica")
         master.replicaof("127.0.0.1", str(master_port()))
-        master.execute_command("CLIENT", "UNPAUSE")
         master.config_rewrite()
+        master.execute_command("CLIENT", "UNPAUSE")
     _ready_service(run)
 
 
