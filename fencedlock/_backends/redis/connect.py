@@ -25,7 +25,6 @@ from fencedlock._backends.redis.clients import (
     servers_of,
 )
 from fencedlock._backends.redis.connector import Connector
-from fencedlock._backends.redis.sentinel_backend import SentinelBackend
 from fencedlock._backends.redis.sentinels import SentinelConnector
 from fencedlock._backends.urls import Address
 from fencedlock._core.backend import BackendFactory, BackendSettings
@@ -102,8 +101,6 @@ def single_server_backend(
         connector.socket_timeout_seconds or settings.socket_timeout_seconds,
     )
     settings = settings._replace(socket_timeout_seconds=timeout_seconds)
-    if isinstance(connector, SentinelConnector):
-        return SentinelBackend(connector, settings, client_id)
     return RedisBackend(connector, settings, client_id, on_close=on_close)
 
 

@@ -241,6 +241,9 @@ class Connector:
     def _uses_tls(self) -> bool:
         return "SSLConnection" in [cls.__name__ for cls in self._pool.connection_class.__mro__]
 
+    def watch(self, on_switch: Callable[[str], object]) -> None:
+        """Call ``on_switch`` whenever the master changes. Only Sentinel can report that."""
+
     def close(self) -> None:
         """Stop watching for a new master, because no more connections will be opened."""
 

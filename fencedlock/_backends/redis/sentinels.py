@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
 from queue import SimpleQueue
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis.clients import Endpoint, RedisClient
@@ -409,17 +408,10 @@ class SentinelConnector(Connector):
         # A master that the sentinels name can only be failing over.
         super().__init__(client, password=password)
         self.sentinels: Sentinels = Sentinels(client, self._package, contact or self._contact)
-        self.waits_for_new_master: bool = True
-
-    def without_waiting(self) -> Self:
-        """Return a copy that also connects to a master that is being replaced."""
-        other = copy.copy(self)
-        other.waits_for_new_master = False
-        return other
 
     def open(self, wire: Wire, timeout_seconds: float) -> None:
         deadline = Deadline(timeout_seconds)
-        if self.waits_for_new_master and not self.sentinels.wait_for_new_master(deadline):
+        if not self.sentinels.wait_for_new_master(deadline):
             raise self.unfinished_error()
         super().open(wire, socket_timeout_for(deadline))
 
@@ -448,6 +440,9 @@ class SentinelConnector(Connector):
     def probe_address(self) -> None:
         for client in self.sentinels.clients():
             Connector(client).probe_address()
+
+    def watch(self, on_switch: Callable[[str], object]) -> None:
+        self.sentinels.report_switches_to(on_switch)
 
     def close(self) -> None:
         self.sentinels.close()

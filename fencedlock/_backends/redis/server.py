@@ -157,7 +157,15 @@ class RedisServer(ServerTime):
         self.connector: Connector = connector
         self._on_close = on_close
         self._namespace = settings.namespace
-        self.connections: Connections = self._make_connections(connector, self._switched)
+        callbacks = ConnectionCallbacks(
+            on_new=self._connected_anew, on_failure=self.suspect_failover, on_switch=self._switched
+        )
+        seconds = self.request_timeout_seconds
+        self.connections: Connections = (
+            ConfirmedConnections(connector, callbacks, seconds, settings.min_replicas, self.scripts)
+            if settings.min_replicas
+            else Connections(connector, callbacks, seconds)
+        )
         self._channel_prefix = f"{settings.namespace}:inbox:"
         self.polling: Polling = Polling(
             connector.where, self._channel_prefix, self._reset_arguments
@@ -165,6 +173,7 @@ class RedisServer(ServerTime):
         self._subscribers: dict[str, Subscriber] = {}
         """The subscribers of the client and its event loops, by the client id in their claims."""
         self._subscriber = self._make_subscriber(client_id)
+        connector.watch(self.connections.hang_up)
         self._on_switch: Callable[[str], object] = lambda _failover: None
         self._maintain_by: Callable[[float], object] = lambda _at: None
         self._pipes: SharedWeakSet[Pipe] = SharedWeakSet()
@@ -173,17 +182,6 @@ class RedisServer(ServerTime):
         self._suspects_until = 0.0
         self._use_channels(self._usual_channels)
         self.floors: Floors = Floors()
-
-    def _make_connections(
-        self, connector: Connector, on_switch: Callable[[str], object]
-    ) -> Connections:
-        callbacks = ConnectionCallbacks(
-            on_new=self._connected_anew, on_failure=self.suspect_failover, on_switch=on_switch
-        )
-        seconds = self.request_timeout_seconds
-        if not self.min_replicas:
-            return Connections(connector, callbacks, seconds)
-        return ConfirmedConnections(connector, callbacks, seconds, self.min_replicas, self.scripts)
 
     def share_floors(self, floors: Floors) -> None:
         """Use the floors of a cluster or a quorum. Call this before the first request."""

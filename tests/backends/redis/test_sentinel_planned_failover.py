@@ -74,11 +74,6 @@ def is_held_back(client: fencedlock.Client) -> bool:
     return False
 
 
-def wait_for_renewal(master: redis.Redis) -> None:
-    before = master.hget("fencedlock:{x}", "beat")
-    eventually(lambda: master.hget("fencedlock:{x}", "beat") != before, 20)
-
-
 def wait_for_subscriptions(service: SentinelService) -> None:
     with redis.Redis(port=service.sentinels[-1].port) as raw:
         eventually(lambda: raw.client_list("pubsub"), 20)
@@ -123,16 +118,25 @@ def test_a_new_client_waits_too(service: SentinelService, connect: Connect) -> N
 
 
 @pytest.mark.slow
-def test_a_short_lease_outlasts_a_failover_that_is_aborted(
+def test_the_master_that_is_being_replaced_renews_no_lease(
+    service: SentinelService, connect: Connect
+) -> None:
+    """The new master would end the lease before the holder expects that."""
+    client = connect(service.url, **PATIENT)
+    lock = fencedlock.RLock("x", ttl=4, client=client)
+    with pytest.raises(fencedlock.LockLostError, match="expired"), lock:
+        begin_failover(service)
+        assert lock.lost.wait(60)
+
+
+@pytest.mark.slow
+def test_the_wait_ends_when_the_failover_is_aborted(
     service: SentinelService, connect: Connect
 ) -> None:
     client = connect(service.url, **PATIENT)
-    with fencedlock.RLock("x", ttl=4, client=client) as token, service.master.client() as raw:
+    with fencedlock.RLock("x", client=client) as token, service.master.client() as raw:
         begin_failover(service)
         eventually(lambda: is_held_back(client), 20)
-        for _ in range(5):  # These renewals outlast the lease.
-            wait_for_renewal(raw)
-        assert is_held_back(client)
         configure(service, "failover-timeout", 1)
         with fencedlock.RLock("y", client=client):
             assert int(raw.hget("fencedlock:{x}", "token")) == int(token)

@@ -203,6 +203,9 @@ class Connector:
         self.link = link
         self.progress = Progress()
 
+    def watch(self, _on_switch: Callable[[str], object]) -> None:
+        """Do nothing, because no sentinel tells of another master."""
+
     def close(self) -> None:
         pass
 
