@@ -26,6 +26,7 @@ Reason = Literal[
     "broken connection",  # It was closed during a request. A new connection may work at once.
     "kind conflict",  # The name is in use as another kind of lock.
     "lease gone",  # etcd does not know the lease, or has forgotten it.
+    "no space",  # etcd has reached its quota. It refuses new keys and new leases.
     "newer format",  # The server has refused a request and changed nothing. No retry can succeed.
     "request pending",  # Nothing was sent, because an earlier request has had no response yet.
     "stall",  # A timeout that a pause or an overload of this process has caused. It is no outage.

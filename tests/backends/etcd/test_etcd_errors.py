@@ -1,0 +1,154 @@
+"""Which of etcd's errors are refusals, which are outages, and which are retried at once."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from threading import Event
+
+import grpc
+import pytest
+
+import fencedlock
+from fencedlock._backends.etcd.rpc import connections as connections_module
+from fencedlock._backends.etcd.rpc.connections import Connections
+from fencedlock._backends.etcd.rpc.methods import TXN
+from fencedlock._backends.etcd.rpc.settings import Settings
+from tests.backends.etcd.elections import move_leadership
+from tests.support.etcd_proxy import EtcdProxy
+from tests.support.etcd_servers import EtcdCluster, EtcdServer
+from tests.support.fixture_types import Connect, NewEtcd
+from tests.support.servers import free_port
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("no_probes")
+
+NOT_EXECUTED = [
+    ("UNKNOWN", "raft proposal dropped"),
+    ("UNKNOWN", "not a primary lessor"),
+    ("UNAVAILABLE", "etcdserver: leader changed"),
+]
+OUTAGES = [
+    ("UNKNOWN", "raft: stopped"),
+    ("UNKNOWN", "lease: unknown error(etcdserver is stopping)"),
+    ("UNKNOWN", "context deadline exceeded"),
+    ("UNKNOWN", "etcdserver: too many requests"),
+    ("UNKNOWN", "etcdserver: request cancelled"),
+    ("UNKNOWN", "etcdserver: no leader"),  # as the grpc-proxy passes it on
+    ("UNKNOWN", "etcdserver: server stopped"),
+    ("FAILED_PRECONDITION", "etcdserver: not leader"),
+    ("FAILED_PRECONDITION", "etcdserver: not capable"),
+    ("FAILED_PRECONDITION", "etcdserver: rpc not supported for learner"),
+]
+REFUSALS = [
+    ("INVALID_ARGUMENT", "etcdserver: too many operations in txn request"),
+    ("UNKNOWN", "etcdserver: too many operations in txn request"),
+    ("UNKNOWN", "auth: permission denied"),
+    ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded"),
+    ("DATA_LOSS", "etcdserver: corrupt cluster"),
+    ("UNIMPLEMENTED", "unknown service etcdserverpb.KV"),
+]
+
+
+@pytest.fixture
+def wire(etcd_server: EtcdServer) -> Iterator[EtcdProxy]:
+    with closing(etcd_server.proxy()) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def connections(wire: EtcdProxy, etcd_server: EtcdServer) -> Iterator[Connections]:
+    """Connections to the proxy, with the server itself as their second endpoint."""
+    endpoints = (f"127.0.0.1:{wire.port}", etcd_server.endpoint)
+    with closing(Connections(Settings(endpoints))) as made:
+        yield made
+
+
+@pytest.mark.parametrize(("code", "details"), NOT_EXECUTED)
+def test_a_call_that_was_not_executed_is_repeated_at_the_same_member(
+    code: str, details: str, wire: EtcdProxy, connections: Connections
+) -> None:
+    wire.errors = iter([(grpc.StatusCode[code], details)] * 3)
+    assert connections.call_counted(TXN, TXN.request(), 60).sent == 1
+    assert len(wire.requests) == 4
+
+
+@pytest.mark.parametrize(("code", "details"), [*NOT_EXECUTED, *OUTAGES])
+def test_a_member_that_keeps_failing_is_left(
+    code: str,
+    details: str,
+    wire: EtcdProxy,
+    connections: Connections,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connections_module, "MAX_HAND_OVER_PAUSES", 3, raising=False)
+    wire.errors = itertools.repeat((grpc.StatusCode[code], details))
+    assert connections.call(TXN, TXN.request(), 60).succeeded
+    with (
+        closing(connections.only_to(connections.endpoints[0])) as only,
+        pytest.raises(fencedlock.BackendUnavailableError),
+    ):
+        only.call(TXN, TXN.request(), 60)
+
+
+@pytest.mark.parametrize(("code", "details"), REFUSALS)
+def test_a_refusal_is_not_repeated(
+    code: str, details: str, wire: EtcdProxy, connections: Connections
+) -> None:
+    wire.errors = iter([(grpc.StatusCode[code], details)])
+    with pytest.raises(fencedlock.BackendError, match=details) as caught:
+        connections.call(TXN, TXN.request(), 60)
+    assert not isinstance(caught.value, fencedlock.BackendUnavailableError)
+
+
+def test_no_call_with_a_timeout_fails_while_the_leadership_moves(
+    cluster: EtcdCluster, connect: Connect
+) -> None:
+    turns: list[str] = []
+
+    def work(client: fencedlock.Client, name: str, is_over: Event) -> None:
+        while not is_over.is_set():
+            with fencedlock.Lock(name, client=client).within(60):
+                turns.append(name)
+
+    for _ in range(3):
+        leader = cluster.leader()
+        members = sorted(cluster.members, key=lambda each: each is not leader)
+        client = connect("etcd://" + ",".join(each.endpoint for each in members), ttl=60)
+        is_over = Event()
+        turns.clear()
+        with ThreadPoolExecutor() as threads:
+            workers = [threads.submit(work, client, f"x{each}", is_over) for each in range(4)]
+            try:
+                eventually(lambda: turns)
+                move_leadership(cluster)
+            finally:
+                is_over.set()
+        for worker in workers:
+            worker.result()
+
+
+def test_a_learner_in_the_url_is_skipped(
+    server_kind: str, own_server: NewEtcd, connect: Connect, tmp_path: Path
+) -> None:
+    """A new member is added as a learner, which serves no transactions until it is promoted."""
+    voter = own_server(server_kind)
+    peer_port = free_port()
+    peers = [f"http://127.0.0.1:{port}" for port in (voter.peer_port, peer_port)]
+    voter.ctl("member", "add", "new", "--learner", f"--peer-urls={peers[1]}")
+    both = f"default={peers[0]},new={peers[1]}"
+    learner = EtcdServer(
+        tmp_path, server_kind, name="new", initial_cluster=both, initial_cluster_state="existing"
+    )
+    learner.peer_port = peer_port
+    learner.start()
+    try:
+        eventually(lambda: b"ready to serve client requests" in (tmp_path / "log").read_bytes())
+        client = connect(f"etcd://{learner.endpoint},{voter.endpoint}")
+        with fencedlock.Lock("x", client=client).within(60):
+            assert client.inspect("x").locked
+    finally:
+        learner.kill()
