@@ -130,6 +130,8 @@ class Backend(ABC):
     """The longest lease during which the server is certain to remember the holder."""
     waiters_per_queue: int = 64
     """How many equal claims of a process may wait at the server. See ``local_queues.py``."""
+    waiters_share_lease: bool = False
+    """True if a waiter without keepalives stays in its queue while other callers are active."""
     renewals_per_round_trip: int | None = None
     """How many renewals or keepalives fit into one round trip, or None if there is no limit."""
     quarantine_seconds: float | None = None

@@ -19,6 +19,7 @@ from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import finalizing_error
 from fencedlock._platform.threads import is_service_thread
+from fencedlock._platform.waits import is_main_thread
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
 from fencedlock._runtime.callbacks import is_callback_thread
@@ -152,6 +153,8 @@ class ThreadAcquisition(Acquisition):
             self.is_nested = True
             if claim.queue is not None:  # its members may need the interrupted call's connection
                 claim.queue.admit(claim)
+        if at_server and self.state.backend.waiters_share_lease and is_main_thread():
+            self._plan_keepalives(claim)
         wakeup = self._wakeup
         wait = partial(self.state.backend.wait, claim, wakeup) if at_server else wakeup.wait
         if self.is_nested and at_server:
@@ -170,6 +173,15 @@ class ThreadAcquisition(Acquisition):
             if self.cancel is not None:
                 unsubscribe(self.cancel, wakeup)
         self.raise_if_ended()
+
+    def _plan_keepalives(self, claim: Claim) -> None:
+        """Schedule the keepalives now, because a signal handler may block this thread later.
+
+        Other callers would keep the claim in its queue. Only a keepalive finds that it is stuck.
+        """
+        if self._kept_alive is not claim:
+            self._kept_alive = claim
+            self.state.scheduler.add(claim, max(0.0, claim.first_keepalive_at - now_seconds()))
 
     def keep_alive(self, claim: Claim) -> None:
         self.state.scheduler.add(claim, 0.0)
