@@ -10,10 +10,10 @@ change of its depth, so a delayed request can't undo it. The entry keeps its tok
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.leases import Lease
@@ -33,6 +33,8 @@ _FEW_HOLDS = 2
 """Reading this many entries takes no more round trips than listing the keys of their lease."""
 
 _Outcome: TypeAlias = RenewResponse | Exception
+
+_Result = TypeVar("_Result")
 
 
 class _Write(NamedTuple):
@@ -78,15 +80,11 @@ class Round:
         """Return the response or the error for each hold."""
         writes = []
         for hold in self._holds:
-            try:
-                step = call_under(claim_state_of(hold).changing, partial(self._renew, hold))
-            except FencedLockError as error:
-                self._outcomes[hold] = error
+            step = _attempt(hold, partial(self._renew, hold))
+            if isinstance(step, _Write):
+                writes.append(step)
             else:
-                if isinstance(step, _Write):
-                    writes.append(step)
-                else:
-                    self._outcomes[hold] = step
+                self._outcomes[hold] = step
         try:
             for start in range(0, len(writes), MAX_OPERATIONS):
                 self._write(writes[start : start + MAX_OPERATIONS])
@@ -105,7 +103,8 @@ class Round:
         length = self._leases.length(update.lease_seconds)
         is_found = False
         if lease.length != length:
-            lease = self._current_lease(length, renewed_since=self._began_at)
+            # The hold's deadline counts from the change, which may be later than the round's start.
+            lease = self._current_lease(length, renewed_since=now_seconds())
         else:
             is_found = self._extend(hold, lease)
             if lease.is_outdated:
@@ -162,8 +161,10 @@ class Round:
         return self._begin_write(hold, update, lease)
 
     def _stay(self, hold: Hold) -> RenewResponse:
-        """Renew a hold under its outdated lease. A full etcd grants no lock to a rival either."""
+        """Renew a hold where it is, even if its lease is outdated, because etcd is full."""
         state = claim_state_of(hold)
+        if state.latest_lease in self._failed:
+            raise self._failed[state.latest_lease]
         for lease in state.possible_leases:
             if self._exact or not lease.is_recently_renewed(self._began_at):
                 try:
@@ -216,23 +217,25 @@ class Round:
         except BackendUnavailableError:
             raise
         except BackendError as error:
-            if len(writes) == 1:
-                self._outcomes[writes[0].hold] = error
-                return
-            # The cause may be the size, as with a low --max-txn-ops, or one of the writes.
-            half = len(writes) // 2
-            self._write(writes[:half])
-            self._write(writes[half:])
+            if len(writes) == 1 or has_reason(error, "no space"):
+                for hold, _, _ in writes:
+                    self._outcomes[hold] = _attempt(hold, partial(self._refused, hold, error))
+            else:  # The cause may be the size, as with a low --max-txn-ops, or one of the writes.
+                half = len(writes) // 2
+                self._write(writes[:half])
+                self._write(writes[half:])
             return
         for write, part in zip(writes, response.responses, strict=True):
             end = partial(self._end_write, write, part.response_txn)
-            self._outcomes[write.hold] = call_under(claim_state_of(write.hold).changing, end)
+            self._outcomes[write.hold] = _attempt(write.hold, end)
 
-    def _end_write(self, write: _Write, response: TxnResponse) -> _Outcome:
-        try:
-            lease_id = lock_of(write.hold).read_write_response(write.hold, response)
-        except BackendError as error:
-            return error
+    def _refused(self, hold: Hold, error: BackendError) -> _Outcome:
+        """Renew a hold without its write if etcd is full, unless the write changes the length."""
+        lengths = {lease.length for lease in claim_state_of(hold).possible_leases}
+        return self._stay(hold) if has_reason(error, "no space") and len(lengths) == 1 else error
+
+    def _end_write(self, write: _Write, response: TxnResponse) -> RenewResponse:
+        lease_id = lock_of(write.hold).read_write_response(write.hold, response)
         if lease_id is None:
             return NotOurs()
         if lease_id == write.lease.id:  # Otherwise a later operation has moved the hold.
@@ -246,3 +249,11 @@ class Round:
 
     def _seconds_left(self) -> float:
         return self._give_up_at - now_seconds()
+
+
+def _attempt(hold: Hold, step: Callable[[], _Result]) -> _Result | FencedLockError:
+    """Return the result of a step under the mutex of the hold, or its error."""
+    try:
+        return call_under(claim_state_of(hold).changing, step)
+    except FencedLockError as error:
+        return error

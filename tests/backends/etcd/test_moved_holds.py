@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
 
+import grpc
 import pytest
 
 import fencedlock
@@ -97,6 +98,17 @@ def renew(client: fencedlock.Client, *holds: Hold) -> list[Any]:
     for lease in {lease for hold in holds for lease in claim_state_of(hold).possible_leases}:
         lease.asked_at -= lease.seconds / 3
     return Round(session_of(client), holds, 60, exact=False).run()
+
+
+def refuse_writes(wire: EtcdProxy) -> None:
+    """Refuse the writes of holds. A real etcd does so once it is beyond its quota."""
+
+    def rule(request: Call) -> None:
+        if kind_of(request) == "renew":
+            details = "etcdserver: mvcc: database space exceeded"
+            wire.errors = iter([(grpc.StatusCode.RESOURCE_EXHAUSTED, details)])
+
+    wire.rule = rule
 
 
 def leases_on(server: EtcdServer) -> set[int]:
@@ -243,8 +255,9 @@ def test_a_move_does_not_overwrite_a_hold_that_was_kept_or_detached(
         lock.detach(ttl=300)
     left = entries_of(server, "x")
     wire.deliver()
-    for _ in range(2):
-        renew(client, hold)
+    renew(client, hold)
+    restart(server, client)
+    renew(client, hold)
     assert entries_of(server, "x") == left
 
 
@@ -265,6 +278,49 @@ def test_holds_stay_on_a_full_etcd_and_move_once_it_has_room(
     server.make_room()
     assert {type(each) for each in renew(client, *holds)} == {Renewed}
     assert not old & {lease_of(lock) for lock in locks}
+
+
+def test_a_hold_is_renewed_if_etcd_is_too_full_for_its_move(
+    server: EtcdServer, wire: EtcdProxy, client: fencedlock.Client
+) -> None:
+    lock = acquired(client)
+    old = lease_of(lock)
+    restart(server, client)
+    refuse_writes(wire)
+    for _ in range(2):
+        before = now_seconds()
+        [response] = renew(client, hold_of(lock))
+        assert response.deadline > before + 599
+    assert lease_of(lock) is old
+    wire.rule = lambda _: None
+    renew(client, hold_of(lock))
+    assert lease_of(lock) is not old
+
+
+def test_a_full_etcd_renews_a_nested_hold_but_does_not_change_its_length(
+    wire: EtcdProxy, client: fencedlock.Client
+) -> None:
+    lock = fencedlock.RLock("x", client=client)
+    with lock:
+        refuse_writes(wire)
+        with lock:
+            [response] = renew(client, handle_of(lock).own_hold())
+            assert isinstance(response, Renewed)
+        with pytest.raises(fencedlock.BackendError, match="space"):
+            lock.renew(900)
+
+
+def test_a_round_renews_a_shorter_lease_that_was_requested_after_it_began(
+    client: fencedlock.Client,
+) -> None:
+    """The hold's deadline counts from that request, so an earlier renewal is not enough."""
+    hold = hold_of(acquired(client))
+    round_ = Round(session_of(client), [hold], 60, exact=False)
+    shorter = session_of(client).leases.obtain(300, 60)
+    hold.change_lease(300, now_seconds())
+    round_.run()
+    assert claim_state_of(hold).lease is shorter
+    assert shorter.deadline >= hold.deadline
 
 
 @pytest.mark.parametrize("ttl", [600, 300])
