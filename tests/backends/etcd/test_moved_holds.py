@@ -28,7 +28,7 @@ from tests.support.etcd_proxy import Call, EtcdProxy, kind_of
 from tests.support.etcd_servers import EtcdCluster, EtcdServer
 from tests.support.fixture_types import Connect, NewEtcd
 from tests.support.proxy import HOLD_AND_CUT, LOSE_REPLY_AND_CUT
-from tests.support.waiting import eventually, reaches
+from tests.support.waiting import eventually, reaches, wait_for_heartbeat
 
 pytestmark = pytest.mark.usefixtures("no_probes")
 
@@ -364,7 +364,7 @@ def test_the_client_revokes_an_outdated_lease(
         client.close()
     else:
         old.deadline = now_seconds()
-        eventually(lambda: session_of(client).leases.maintain(now_seconds()))
+        wait_for_heartbeat(client)
     eventually(lambda: old.id not in leases_on(server))
 
 
