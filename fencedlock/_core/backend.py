@@ -27,7 +27,6 @@ from fencedlock._core.responses import (
     RenewResponse,
 )
 from fencedlock._core.shared_locks import Allocation
-from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -257,13 +256,6 @@ class Backend(ABC):
             maintain_by: Schedules a call of :meth:`maintain` for this local time or earlier.
         """
         return
-
-    def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:
-        """Block the calling thread until the wakeup of its claim is set, or until the timeout.
-
-        The backend may use the thread to read notifications in the meantime.
-        """
-        wakeup.wait(timeout_seconds)
 
     @abstractmethod
     def lock_names(self, prefix: str) -> Iterator[str]:

@@ -315,14 +315,14 @@ class Recorder:
         kind, _ = self._labels(claim)
         event = Event(claim.bound.name, kind, outcome, seconds, time.time())
         self._events.put((contextvars.copy_context(), event))
-        self._wakeup.nudge()
+        self._wakeup.wake()
         with suppress(RuntimeError):  # the system cannot start another thread
             self._worker.start()
 
     def _call_observers(self) -> None:
         while not (self._is_client_gone() and self._events.empty()):
             if self._events.empty():
-                self._wakeup.sleep(1.0)
+                self._wakeup.wait(1.0)
                 continue
             context, event = self._events.get_nowait()
             for observer in self._observers:

@@ -54,8 +54,8 @@ FIRST_SLEEP_SECONDS = 0.1
 HANDLER_POLL_SECONDS = 0.1
 """The interval at which a waiting signal handler or finalizer polls the server.
 
-Notifications may not reach it, because the call that it has interrupted may be the one that reads
-them, or may hold a mutex inside a client library.
+Notifications may not reach it, because the call that it has interrupted may hold a mutex inside a
+client library, such as gRPC.
 """
 
 # Looking up a member of an enum is slow, and every release needs these.
@@ -156,7 +156,6 @@ class ThreadAcquisition(Acquisition):
         if at_server and self.state.backend.waiters_share_lease and is_main_thread():
             self._plan_keepalives(claim)
         wakeup = self._wakeup
-        wait = partial(self.state.backend.wait, claim, wakeup) if at_server else wakeup.wait
         if self.is_nested and at_server:
             seconds = min(seconds, HANDLER_POLL_SECONDS)
             claim.request_poll()
@@ -165,10 +164,10 @@ class ThreadAcquisition(Acquisition):
                 subscribe(self.cancel, wakeup)
             self.raise_if_ended()
             if self._has_slept:
-                wait_without_mutexes(partial(wait, seconds))
+                wait_without_mutexes(partial(wakeup.wait, seconds))
             else:
                 self._has_slept = True
-                wait(min(seconds, FIRST_SLEEP_SECONDS))
+                wakeup.wait(min(seconds, FIRST_SLEEP_SECONDS))
         finally:
             if self.cancel is not None:
                 unsubscribe(self.cancel, wakeup)

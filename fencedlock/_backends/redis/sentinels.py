@@ -249,7 +249,7 @@ class Sentinels:
 
         def ask(client: RedisClient) -> None:
             responses.put(self._ask(client))
-            wakeup.nudge()
+            wakeup.wake()
 
         for client in self._clients:
             Worker(partial(ask, client), "fencedlock-sentinel").start()
@@ -258,7 +258,7 @@ class Sentinels:
         give_up_at = now_seconds() + timeout_seconds
         while len(found) + len(errors) < len(self._clients):
             while responses.empty() and now_seconds() < give_up_at:
-                wakeup.sleep(give_up_at - now_seconds())
+                wakeup.wait(give_up_at - now_seconds())
             if responses.empty():
                 break
             response = responses.get_nowait()

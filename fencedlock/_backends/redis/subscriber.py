@@ -21,18 +21,12 @@ from fencedlock._core.backend import Listener
 from fencedlock._core.failures import is_final
 from fencedlock._core.shared_locks import Allocation
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import (
-    Event,
-    is_owned,
-    make_mutex,
-    raise_if_handlers,
-    raised_by_handler,
-)
+from fencedlock._platform.interrupts import Event, raise_if_handlers, raised_by_handler
 from fencedlock._platform.log import logger
 from fencedlock._platform.readiness import Readiness
 from fencedlock._platform.restarts import restart_after_errors
-from fencedlock._platform.sockets import Poll, make_poll, poll_within
-from fencedlock._platform.threads import Worker
+from fencedlock._platform.sockets import make_poll, poll_within
+from fencedlock._platform.threads import Worker, run_in_background
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError, BackendUnavailableError
 
@@ -70,26 +64,20 @@ REFUSED_PAUSE_SECONDS = 30.0
 
 
 class Subscriber:
-    """One pub/sub connection, which one of the waiting threads reads on behalf of all of them.
+    """One pub/sub connection, which a worker thread opens, keeps alive and reads.
 
-    A notification can thus wake its thread directly. Going through a background thread would take
-    as long as the trip from the server. When the reader stops waiting, another waiting thread
-    becomes the reader. The subscriber's worker thread opens the connection, keeps it alive, and
-    reads it while no thread waits. The subscriber of an event loop is read by that loop instead.
+    The subscriber of an event loop is read by that loop instead.
 
     A notification has the form ``claim token abandoned``. The message ``client/owner look`` asks a
     waiter to poll the server. Messages are lost while the connection is down, so the listener is
     notified of each reconnection, and its waiters then send a keepalive at once.
 
-    A thread must hold the reentrant mutex ``_turn`` to read the stream. An event loop is the only
-    reader of its stream, and does not take the mutex. The writers are:
+    There is no mutex. The writers are:
 
-    - ``_reader``: the waiting thread that holds ``_turn``. No other field is guarded by a mutex.
-    - ``_stream``: only the worker stores a stream. Whoever finds it broken or closes it clears it.
-    - ``_wire``, ``_opened_at``: the worker. :meth:`close` also clears ``_wire``, once the worker
-      has ended.
-    - ``_sleepers``: each waiting thread adds and removes its own entry.
-    - ``_doubted``: set by any thread, cleared by the worker.
+    - ``_stream``: only the worker stores a stream. Its reader clears it, and so does :meth:`close`.
+    - ``_wire``, ``_opened_at``, ``_check``: the worker. :meth:`close` also clears ``_wire``, once
+      the worker has ended.
+    - ``_doubted``: set by any thread, cleared by the thread ``_check``.
     - ``_closed``: set by any thread, never cleared.
     - ``_loop`` and ``_readiness``: :meth:`read_in`, before the worker starts.
     - ``_listener``: :meth:`open`, before it starts the worker.
@@ -120,16 +108,12 @@ class Subscriber:
         """The incoming messages, or None while the connection is not open."""
         self._doubted = False
         """True if the subscriber may be connected to a different server than the pool."""
-        # Interrupts: reentrant. The reader's thread may begin to wait for another claim.
-        self._turn = make_mutex(released_in_waits=False)
-        """The thread that holds this mutex is the reader."""
-        self._reader: Wakeup | None = None
+        self._check: Worker | None = None
+        """The latest thread that was started to resolve a doubt."""
         self._loop: AbstractEventLoop | None = None
-        """The event loop that reads the connection, or None if threads read it."""
+        """The event loop that reads the connection, or None if the worker reads it."""
         self._readiness: Readiness
         """Calls the loop when the connection is readable. It exists only with ``_loop``."""
-        self._sleepers: dict[Wakeup, None] = {}
-        """The wakeups of all waiting threads, including the reader."""
 
     @property
     def is_open(self) -> bool:
@@ -153,7 +137,7 @@ class Subscriber:
         self._tried.wait(timeout_seconds)
 
     def read_in(self, loop: AbstractEventLoop) -> None:
-        """Let this event loop read instead of threads. Call it before :meth:`open`."""
+        """Let this event loop read instead of the worker. Call it before :meth:`open`."""
         if self._loop is None:
             self._readiness = Readiness(loop)
             self._loop = loop
@@ -184,6 +168,7 @@ class Subscriber:
         if stream.cut:
             self._readiness.remove_reader(stream.descriptor)
             self._drop_stream(stream)
+            self._worker_wakeup.wake()
 
     def close(self, timeout_seconds: float) -> None:
         """Close the connection, and wait up to the timeout for the worker to end."""
@@ -204,8 +189,13 @@ class Subscriber:
 
     def doubt(self) -> None:
         """Have the worker check that it is connected to the same server as the pool."""
-        if self._stream is not None:
-            self._doubted = True
+        stream = self._stream
+        if stream is None:
+            return
+        self._doubted = True
+        if self._loop is None:
+            stream.wake()
+        else:
             self._worker_wakeup.wake()
 
     def forget(self) -> None:
@@ -218,76 +208,10 @@ class Subscriber:
         if self._stream is not None:
             self._stream.close()
 
-    def wait(self, wakeup: Wakeup, timeout_seconds: float) -> None:
-        """Block until the wakeup is set or the timeout expires.
-
-        Meanwhile, read the connection for all waiting threads, unless another thread does.
-        """
-        until = now_seconds() + timeout_seconds
-        inside = is_owned(self._turn)
-        try:
-            self._sleepers[wakeup] = None
-            while not wakeup.woken and (left := until - now_seconds()) > 0:
-                stream = self._stream
-                if stream is None or not self._turn.acquire(False):
-                    wakeup.sleep(left)
-                    continue
-                try:
-                    self._reader = wakeup
-                    stream.read_until(wakeup, until)
-                finally:
-                    self._reader = None
-                    self._turn.release()
-                if stream.cut:
-                    self._drop_stream(stream)
-            self._end_wait(wakeup, inside)
-        except BaseException:
-            # Interrupts: no call. First free the turn and wake the worker, which passes it on, or
-            # the other threads would have no reader. Both steps are C code, joined by finally.
-            if wakeup in self._sleepers:
-                del self._sleepers[wakeup]
-            try:
-                try:
-                    if not inside:
-                        self._turn.release()
-                finally:
-                    self._worker_wakeup.end_sleep()
-            except RuntimeError:
-                pass  # This thread was not the reader, or the worker has been woken already.
-            self._end_wait(wakeup, inside)
-            raise
-
-    def _end_wait(self, wakeup: Wakeup, inside: bool) -> None:
-        """Leave the reading to the other waiting threads. Calling this twice does no harm.
-
-        ``inside`` is True if the wait has interrupted another one, in which its thread was reading.
-        """
-        self._sleepers.pop(wakeup, None)
-        while not inside and is_owned(self._turn):
-            self._turn.release()  # An interrupt came between acquire() and the try block.
-        wakeup.consume()
-        stream = self._stream
-        if inside and stream is not None:
-            stream.wake()  # The reader that this call interrupted may have been woken.
-        if self._sleepers:
-            self._pass_turn()
-
-    def _pass_turn(self) -> None:
-        """Wake a waiting thread to become the reader, if there is no reader.
-
-        Every thread that might leave other threads without a reader calls this.
-        """
-        if self._reader is None and self._stream is not None:
-            for wakeup in self._sleepers.copy():
-                wakeup.nudge()
-                return
-
     def _drop_stream(self, stream: _Stream) -> None:
-        """Drop a broken stream, and wake the worker to reconnect."""
         stream.close()
         if self._stream is stream:
             self._stream = None
-            self._worker_wakeup.wake()
 
     # --- the worker thread
 
@@ -305,36 +229,26 @@ class Subscriber:
                 if not self._closed:
                     pause = self._reconnect(pause)
                 continue
-            self._supervise(stream)
-            if stream.cut:
-                continue
-            if self._doubted:
-                self._doubted = False
-                self._leave_if_elsewhere(stream)
-                continue
-            self._worker_wakeup.wait(SILENCE_SECONDS)
+            self._check_if_doubted(stream)
+            # A check that fails leaves the doubt, and is repeated after the pause.
+            seconds = MAX_PAUSE_SECONDS if self._is_checking() or self._doubted else SILENCE_SECONDS
+            self._supervise(stream, seconds)
         self._disconnect()
+        if self._check is not None:
+            self._check.wait(self._timeout_seconds)
 
-    def _supervise(self, stream: _Stream) -> None:
-        """Read pending messages if there is no reader. With an event loop, check for silence."""
-        if self._loop is not None:
-            try:
-                self._loop.call_soon_threadsafe(self._end_if_silent, stream)
-            except RuntimeError:
-                pass  # The loop has been closed.
-            if stream.cut:
-                self._worker_wakeup.wait(MAX_PAUSE_SECONDS)  # Wait until the loop has dropped it.
-        elif self._turn.acquire(blocking=False):
-            try:
-                stream.read_until(self._worker_wakeup, now_seconds(), to_the_end=True)
-            except Exception:
-                logger.exception("unexpected error while listening for lock releases; continuing")
-            finally:
-                self._turn.release()
+    def _supervise(self, stream: _Stream, seconds: float) -> None:
+        """Read for this long, or until the worker is woken. With a loop, only check for silence."""
+        if self._loop is None:
+            stream.read_until(now_seconds() + seconds)
             if stream.cut:
                 self._drop_stream(stream)
-            else:
-                self._pass_turn()
+            return
+        try:
+            self._loop.call_soon_threadsafe(self._end_if_silent, stream)
+        except RuntimeError:
+            pass  # The loop has been closed.
+        self._worker_wakeup.wait(seconds)
 
     def _reconnect(self, pause: float) -> float:
         """Connect and subscribe. Return the pause before the next attempt, should one be needed."""
@@ -342,7 +256,6 @@ class Subscriber:
         assert listener is not None
         try:
             self._subscribe(listener)
-            self._pass_turn()
             listener.reconnected()
         except BackendUnavailableError as error:
             logger.debug("can't open the subscriber connection: %s", error)
@@ -374,33 +287,40 @@ class Subscriber:
         except Exception as error:
             raise self._connections.refusal(error) from error
 
+    def _is_checking(self) -> bool:
+        return self._check is not None and not self._check.wait(0.0)
+
+    def _check_if_doubted(self, stream: _Stream) -> None:
+        """Begin the check in another thread, so that no notification waits for the busy pool."""
+        if self._doubted and not self._is_checking():
+            check = partial(self._leave_if_elsewhere, stream)
+            self._check = run_in_background(check, "fencedlock-subscriber")
+
+    @restart_after_errors
     def _leave_if_elsewhere(self, stream: _Stream) -> None:
-        """Drop the connection if the pool's server does not know of the subscription.
+        """Hang up if the pool's server does not know of the subscription.
 
         Notifications from a different server would report grants that this server has not made.
         """
-        try:
-            _, listeners = self._connections.ask(
-                pack("PUBSUB", "NUMSUB", self._channel), self._timeout_seconds
-            )
-        except BackendUnavailableError:
-            self._doubted = True
-            self._worker_wakeup.wait(MAX_PAUSE_SECONDS)
-            return
-        except (BackendError, TypeError, ValueError):
-            return  # Without this permission the scripts can't check either, and always notify.
-        if listeners == 0 and self._stream is stream:
-            logger.debug("the subscriber is connected to the wrong server; reconnecting")
-            stream.hang_up()
-            # An event loop notices the shutdown, and drops the stream itself.
-            if self._loop is None:
-                self._drop_stream(stream)
+        while self._doubted and not (stream.cut or self._closed):
+            self._doubted = False
+            try:
+                _, listeners = self._connections.ask(
+                    pack("PUBSUB", "NUMSUB", self._channel), self._timeout_seconds
+                )
+            except BackendUnavailableError:
+                self._doubted = True
+                return
+            except (BackendError, TypeError, ValueError):
+                return  # Without this permission the scripts can't check either, and always notify.
+            if listeners == 0 and self._stream is stream:
+                logger.debug("the subscriber is connected to the wrong server; reconnecting")
+                stream.hang_up()
 
     def _disconnect(self) -> None:
-        stream = self._stream  # the reading thread may drop it at any time
+        stream = self._stream  # an event loop may drop it at any time
         if stream is not None:
-            stream.close()
-            self._stream = None
+            self._drop_stream(stream)
         wire = self._wire
         if wire is not None:
             self._connections.drop(wire)
@@ -410,7 +330,7 @@ class Subscriber:
 class _Stream:
     """The incoming messages of one connection.
 
-    Only the current reader, a thread or an event loop, changes the fields. The exception is
+    Only the reader, which is the worker or an event loop, changes the fields. The exception is
     :meth:`hang_up`, which any thread may call, like :meth:`wake`.
     """
 
@@ -425,8 +345,6 @@ class _Stream:
         self._listener = listener
         self._may_be_issued = may_be_issued
         self._unread = b""
-        self._is_receiving = False
-        """True while the reader may have messages that it has not delivered yet."""
         self._silent_at = now_seconds() + SILENCE_SECONDS
         """The local time by which more data must arrive.
 
@@ -436,61 +354,29 @@ class _Stream:
         self._wake_writer, self._wake_reader = socket.socketpair()
         self._wake_writer.setblocking(False)
         self._wake_reader.setblocking(False)
-        self._poll: Poll | None = None
-        # A readable socket may have nothing to return: a signal handler may have read the data
-        # since the poll, or only a part of a TLS record may have arrived.
+        # A readable socket has nothing to return if only a part of a TLS record has arrived.
         sock.setblocking(False)
 
-    def read_until(self, wakeup: Wakeup, until: float, *, to_the_end: bool = False) -> None:
-        """Read until the wakeup is set or the local time ``until``. Poll at least once.
-
-        With ``to_the_end``, continue for as long as data is available. Unread messages take up
-        memory on the server, and a cluster node also forwards the messages of other nodes.
-
-        Sets :attr:`cut` if the connection has ended.
-        """
-        if self._is_receiving:
-            # A signal handler has interrupted the reader, and may wait for the thread that the
-            # undelivered message is for. A keepalive tells that thread the same.
-            self._listener.reconnected()
-            self._is_receiving = False
+    def read_until(self, until: float) -> None:
+        """Read until :meth:`wake` is called, the stream is cut, or the local time ``until``."""
         try:
-            while not self.cut:
-                wakeup.begin_poll(self.wake)
-                seconds = 0.0 if wakeup.woken else min(until, self._silent_at) - now_seconds()
-                # A nested call can't use a poll object that is already in use.
-                poll = self._poll or make_poll(self.descriptor, self._wake_reader)
-                self._poll = None
-                ready = poll_within(poll, seconds)
-                self._poll = poll
-                wakeup.end_poll()
-                for descriptor, _ in ready:
-                    if descriptor == self.descriptor:
-                        self._receive()
-                    else:
+            poll = make_poll(self.descriptor, self._wake_reader)
+            while not self.cut and (now := now_seconds()) < until:
+                for descriptor, _ in poll_within(poll, min(until, self._silent_at) - now):
+                    if descriptor != self.descriptor:
                         self._wake_reader.recv(_CHUNK_BYTES)
-                if wakeup.woken:
-                    return
-                now = now_seconds()
-                if now >= self._silent_at:
-                    self._ping_or_give_up(now)
-                if now >= until and not (to_the_end and ready):
-                    return
+                        return
+                    self._receive()
+                self.end_if_silent(now_seconds())
         except (OSError, ValueError) as error:
-            if raised_by_handler(error) is not None:
-                raise
-            logger.debug("the subscriber was disconnected: %s", error)
-            self.cut = True
-        finally:
-            wakeup.end_poll()
+            self._fail(error)
 
     def read_ready(self) -> None:
         """Read the available data in an event loop. Sets :attr:`cut` if the stream has ended."""
         try:
             self._receive()
         except (OSError, ValueError) as error:
-            logger.debug("the subscriber was disconnected: %s", error)
-            self.cut = True
+            self._fail(error)
 
     def end_if_silent(self, now: float) -> None:
         """Ping a server that has been silent, or hang up if the previous ping got no reply."""
@@ -498,8 +384,7 @@ class _Stream:
             try:
                 self._ping_or_give_up(now)
             except OSError as error:
-                logger.debug("the subscriber was disconnected: %s", error)
-                self.cut = True
+                self._fail(error)
             if self.cut:
                 self.hang_up()
 
@@ -524,6 +409,10 @@ class _Stream:
         except OSError:
             pass  # A wake-up is already pending, or the reader is gone.
 
+    def _fail(self, error: Exception) -> None:
+        logger.debug("the subscriber was disconnected: %s", error)
+        self.cut = True
+
     def _ping_or_give_up(self, now: float) -> None:
         if self._pinged:
             self.cut = True
@@ -534,7 +423,6 @@ class _Stream:
 
     def _receive(self) -> None:
         try:
-            self._is_receiving = True
             received = self._sock.recv(_CHUNK_BYTES)
             if not received:
                 self.cut = True
@@ -545,8 +433,6 @@ class _Stream:
             if not isinstance(error, NOT_NOW) or raised_by_handler(error) is not None:
                 self.cut = True  # Received messages may be lost, so all waiters must poll.
                 raise
-        finally:
-            self._is_receiving = False
 
     def _read(self, received: bytes) -> None:
         if not self._unread:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import random
 import signal
@@ -11,25 +10,15 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
-from functools import partial
-from queue import SimpleQueue
 from typing import Any
 
 import pytest
 
 import fencedlock
 from fencedlock._backends.redis.subscriber import _Stream
-from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import is_owned
-from fencedlock._platform.sockets import make_poll
-from fencedlock._platform.wakeup import Wakeup
 from tests.backends.redis.redis_helpers import nodes_of
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect, NewContender, NewProxy
-from tests.support.interrupts import Handler, Interrupt, TimeLimit
 from tests.support.proxy import HOLD, HOLD_AND_CUT
 from tests.support.servers import RedisServer, any_redis_server
 from tests.support.waiting import eventually, queue_up
@@ -175,56 +164,74 @@ def test_a_grant_that_races_with_a_timeout_goes_to_the_next_waiter(
     assert server.leftovers(name) == set()
 
 
-@pytest.mark.parametrize("leaves", ["granted", "out of time", "cancelled"])
-def test_another_waiter_reads_the_subscriber_when_the_reader_leaves(
-    leaves: str, server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
+def test_only_the_subscribers_thread_reads_the_notifications_of_threads(
+    server: RedisServer,
+    client: fencedlock.Client,
+    connect: Connect,
+    contender: NewContender,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    crowd, cancellation = connect(server.url, ttl=30), fencedlock.Cancellation()
-    first, second = (
-        fencedlock.RLock(f"{name}/first", client=client),
-        fencedlock.RLock(f"{name}/second", client=client),
-    )
-    first.acquire()
-    second.acquire()
-    ends: list[str] = []
+    waiting = connect(server.url, ttl=60)
+    notify = waiting._state.notify
+    readers: list[str] = []
 
-    def read() -> None:
-        try:
-            lock = fencedlock.RLock(first.name, client=crowd)
-            if lock.acquire(timeout=0.5 if leaves == "out of time" else 60, cancel=cancellation):
-                lock.release()
-                ends.append("granted")
-            else:
-                ends.append("out of time")
-        except fencedlock.AcquireCancelledError:
-            ends.append("cancelled")
+    def record(*notification: Any) -> None:
+        readers.append(threading.current_thread().name)
+        notify(*notification)
 
-    reader, sleepers = (
-        threading.Thread(target=read),
-        [
-            threading.Thread(target=visit, args=(fencedlock.FairLock(second.name, client=crowd),))
-            for _ in range(3)
-        ],
-    )
-    reader.start()
-    eventually(lambda: client.inspect(first.name).waiters)
-    for sleeper in sleepers:
-        sleeper.start()
-    eventually(lambda: len(client.inspect(second.name).waiters) == 3)
-    if leaves == "granted":
-        first.release()
-    elif leaves == "cancelled":
-        cancellation.cancel()
-    reader.join(60)
-    assert ends == [leaves]
-    begun = time.monotonic()
-    second.release()
-    for sleeper in sleepers:
-        sleeper.join(60)
-    # A keepalive would also find the grant, but only after more than three seconds.
-    assert time.monotonic() - begun < 3
-    if leaves != "granted":
-        first.release()
+    monkeypatch.setattr(waiting._state, "notify", record)
+    waiter = contender("thread", waiting)
+    with fencedlock.RLock(name, client=client):
+        queue_up(client, name, waiter)
+    assert eventually(lambda: readers) == ["fencedlock-subscriber"]
+    assert waiter.answer() is True
+    waiter.ask("release", name)
+
+
+def test_notifications_arrive_while_the_subscription_is_being_checked(
+    server: RedisServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a busy process, the check can wait for a connection of the pool for seconds."""
+    client = connect(server.url)
+    backend: Any = client._state.backend
+    ask = backend.connections.ask
+    is_checking, may_check, is_heard = threading.Event(), threading.Event(), threading.Event()
+
+    def ask_late(packed: bytes, *arguments: Any, **options: Any) -> object:
+        if b"NUMSUB" in packed:
+            is_checking.set()
+            may_check.wait()
+        return ask(packed, *arguments, **options)
+
+    monkeypatch.setattr(backend.connections, "ask", ask_late)
+    monkeypatch.setattr(client._state, "request_poll", lambda _: is_heard.set())
+    client._state.listen(60)
+    backend._subscriber.doubt()
+    try:
+        assert is_checking.wait(20)
+        with server.client() as raw:
+            raw.publish(f"fencedlock:inbox:{client.id}", f"{client.id}/1 look")
+        assert is_heard.wait(20)
+    finally:
+        may_check.set()
+
+
+def test_a_subscriber_that_keeps_being_disconnected_backs_off(
+    server: RedisServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = connect(server.url)
+    backend: Any = client._state.backend
+    connected_at: list[float] = []
+
+    def disconnect() -> None:
+        connected_at.append(time.monotonic())
+        backend._subscriber._stream.hang_up()
+
+    monkeypatch.setattr(client._state, "reconnected", disconnect)
+    client._state.listen(60)
+    eventually(lambda: len(connected_at) >= 6)
+    assert connected_at[5] - connected_at[0] > 0.5  # The pauses add up to 0.57 s.
 
 
 def test_a_subscriber_closed_while_idle_is_reopened_for_the_next_waiter(
@@ -259,7 +266,7 @@ with fencedlock.RLock(sys.argv[2] + "/outer", client=client):
 """
 
 
-def test_a_signal_handler_can_acquire_while_its_thread_is_the_reader(
+def test_a_signal_handler_can_acquire_while_its_thread_waits_for_another_lock(
     server: RedisServer, client: fencedlock.Client, name: str
 ) -> None:
     outer, inner = (
@@ -370,7 +377,7 @@ def test_every_message_is_parsed_however_the_stream_is_fragmented(seed: int) -> 
             )
             theirs.sendall(stream[:size])
             stream = stream[size:]
-            reader.read_until(Wakeup(), now_seconds())
+            reader.read_ready()
         reader.close()
     assert not reader.cut
     assert ears.heard == said
@@ -387,125 +394,6 @@ def test_a_fragmented_message_is_delivered_before_the_next_message() -> None:
         # The second piece alone has as many lines as one whole message.
         for piece in (first[:-1], first[-1:] + second):
             theirs.sendall(piece)
-            reader.read_until(Wakeup(), now_seconds())
+            reader.read_ready()
         reader.close()
     assert ears.heard == [("c/1/1", 7, False), ("c/1/2", 7, False)]
-
-
-class _Sleeper(Wakeup):
-    """The wakeup of a thread that waits while another thread is the reader."""
-
-    has_slept = False
-
-    def sleep(self, timeout_seconds: float) -> None:
-        self.has_slept = True
-        super().sleep(timeout_seconds)
-
-
-class _Reader(Wakeup):
-    """The wakeup of a reader, whose wait ends as soon as a second thread sleeps behind it."""
-
-    def __init__(self, sleeper: _Sleeper) -> None:
-        super().__init__()
-        self._sleeper = sleeper
-        self.may_follow: SimpleQueue[None] = SimpleQueue()
-
-    def begin_poll(self, interrupt: Callable[[], object]) -> None:
-        self.may_follow.put(None)
-        eventually(lambda: self._sleeper.has_slept)
-        self.woken = True
-        super().begin_poll(interrupt)
-
-
-def test_a_sleeping_thread_takes_over_from_an_interrupted_reader(
-    client: fencedlock.Client,
-    connect: Connect,
-    server: RedisServer,
-    name: str,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    # Otherwise the worker would find out after five seconds that nobody reads.
-    monkeypatch.setattr("fencedlock._backends.redis.subscriber.SILENCE_SECONDS", 3600.0)
-    backend: Any = client._state.backend
-    subscriber = backend._subscriber
-    with fencedlock.RLock(name, client=connect(server.url)):
-        eventually(
-            lambda: (
-                not fencedlock.RLock(name, client=client).acquire(timeout=0.05)
-                and subscriber.is_open
-            )
-        )
-
-    def follow(reader: _Reader, sleeper: _Sleeper) -> None:
-        reader.may_follow.get()
-        subscriber.wait(sleeper, 600)
-
-    with ThreadPoolExecutor(1) as pool:
-        for number in itertools.count(1):
-            sleeper = _Sleeper()
-            reader = _Reader(sleeper)
-            following = pool.submit(follow, reader, sleeper)
-            interrupt = Interrupt(number, TimeLimit)
-            try:
-                with suppress(TimeLimit):
-                    interrupt.run(partial(subscriber.wait, reader, 600))
-                reader.may_follow.put(None)
-                assert not is_owned(subscriber._turn), interrupt.where
-                eventually(lambda: subscriber._reader is sleeper, 20)  # noqa: B023
-            finally:
-                sleeper.wake()
-            following.result()
-            if not interrupt.came:
-                break
-    assert number > 10
-
-
-@pytest.mark.parametrize("scheme", ["redis", pytest.param("rediss", marks=pytest.mark.slow)])
-def test_a_signal_handler_can_acquire_in_the_middle_of_a_notification(
-    scheme: str,
-    server: RedisServer,
-    connect: Connect,
-    name: str,
-    request: pytest.FixtureRequest,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Afterwards, the interrupted reader must not wait for data that the handler has read."""
-    # Otherwise a keepalive or a timer would make up for a notification that is not delivered.
-    monkeypatch.setattr("fencedlock._core.claims.MAX_WAITER_TTL_SECONDS", 600.0)
-    monkeypatch.setattr("fencedlock._runtime.acquiring.SLOW_SECONDS", 600.0)
-    monkeypatch.setattr("fencedlock._runtime.thread_driver.FIRST_SLEEP_SECONDS", 0.0)
-    url = server.url
-    if scheme == "rediss":
-        _, port, authority = request.getfixturevalue("tls")
-        url = f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={authority}"
-    client = connect(url, ttl=600)
-    lock = fencedlock.FairLock(name, client=client)
-    theirs = fencedlock.FairLock(name, client=connect(url, ttl=600))
-    backend: Any = client._state.backend
-    client._state.listen(60)
-    stream = eventually(lambda: backend._subscriber._stream)
-    timeouts: list[str] = []
-
-    def handle() -> None:
-        if lock.acquire(timeout=20):
-            lock.release()
-        else:
-            timeouts.append(handler.where)
-
-    with ThreadPoolExecutor(1) as pool, closing(client), backend._subscriber._turn:
-        for number in itertools.count(1):
-            with theirs:
-                waiter = pool.submit(visit, lock)
-                eventually(lambda: any(each.wakeup for each in client._state.registered_claims()))
-            # The stream may be readable because of a message from the previous round. Redis has
-            # sent the new notification by the time that it responds to another request.
-            theirs.locked()
-            eventually(lambda: make_poll(stream.descriptor).poll(0))
-            handler = Handler(number, handle)
-            handler.run(partial(stream.read_until, Wakeup(), now_seconds(), to_the_end=True))
-            assert not timeouts
-            assert not stream.cut, handler.where
-            waiter.result(20)
-            if not handler.came:
-                break
-    assert number > 20

@@ -108,30 +108,15 @@ class Wakeup:
 
     def __init__(self) -> None:
         self.woken = False
-        self.alarm: Callable[[], object] | None = None
-        self._nudged = False
         self._waiters = Waiters()
 
     def wake(self) -> None:
         self.woken = True
-        self.nudge()
-
-    def nudge(self) -> None:
-        self._nudged = True
         self._waiters.wake_all()
-        if self.alarm is not None:
-            self.alarm()
-
-    def sleep(self, timeout_seconds: float) -> None:
-        if timeout_seconds > 0 and not self._nudged:
-            self._waiters.wait(timeout_seconds)
-        self._nudged = False
 
     def wait(self, timeout_seconds: float) -> None:
-        self.sleep(timeout_seconds)
-        self.woken = False
-
-    def consume(self) -> None:
+        if timeout_seconds > 0 and not self.woken:
+            self._waiters.wait(timeout_seconds)
         self.woken = False
 
 

@@ -419,9 +419,6 @@ class Subscriber:
     def _deliver(self, message: bytes) -> None:
         _Stream._deliver(self, message)  # type: ignore[arg-type]
 
-    def wait(self, wakeup: Any, timeout_seconds: float) -> None:
-        wakeup.wait(timeout_seconds)
-
     @property
     def is_left_behind(self) -> bool:
         return self in self._connector.server.left_behind

@@ -30,7 +30,6 @@ from fencedlock._core.retries import MIN_REQUEST_SECONDS, SHORT_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.thread_pool import ThreadPool
-from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError, BackendUnavailableError
 
 if TYPE_CHECKING:
@@ -187,13 +186,6 @@ class ClusterBackend(Backend):
         self, verify_holds: VerifyHolds, maintain_by: Callable[[float], object]
     ) -> None:
         self._topology.set_callbacks(verify_holds, maintain_by)
-
-    def wait(self, claim: Claim, wakeup: Wakeup, timeout_seconds: float) -> None:
-        node: RedisBackend | None = claim.backend_state.node
-        if node is None:
-            wakeup.wait(timeout_seconds)
-        else:
-            node.wait(claim, wakeup, timeout_seconds)
 
     def responded_at(self, server: Hashable) -> float:
         if server is not None:

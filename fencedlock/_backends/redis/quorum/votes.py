@@ -51,8 +51,8 @@ class Vote:
     """The state of a claim on one server.
 
     Only this class assigns to its fields. The claimant, the heartbeat, the server's threads and its
-    notification reader call the methods under the mutex of the ``QuorumBackend``. The exceptions
-    are :meth:`end_request` and :meth:`back_off`, which each set one field and need no mutex.
+    subscriber call the methods under the mutex of the ``QuorumBackend``. The exceptions are
+    :meth:`end_request` and :meth:`back_off`, which each set one field and need no mutex.
     """
 
     # The defaults are class attributes to save time: each acquisition creates a vote per server.
