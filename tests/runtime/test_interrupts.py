@@ -14,7 +14,9 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -29,8 +31,9 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 from tests.support.any_server import SLOW_POSTGRESQL, shared_server
-from tests.support.fixture_types import Connect, NewServer, ServerOf
+from tests.support.fixture_types import Connect, NewProxy, NewServer, ServerOf
 from tests.support.interrupts import Interrupt, TimeLimit, TimeLimitError
+from tests.support.proxy import HOLD
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free
 
@@ -577,6 +580,60 @@ def test_raised_by_handler_finds_an_interrupt_wrapped_by_a_library() -> None:
     with pytest.raises(ConnectionError) as caught:
         library()
     assert type(raised_by_handler(caught.value)) is TimeLimitError
+
+
+def _deletes_its_arguments(number: int, frame: object) -> None:
+    del number, frame
+    raise TimeLimitError("time is up")
+
+
+def _walks_the_stack(_number: int, frame: FrameType | None) -> None:
+    while frame is not None:
+        frame = frame.f_back
+    raise TimeLimitError("time is up")
+
+
+class _Job:
+    def __call__(self, *arguments: object) -> None:
+        del arguments
+        raise TimeLimitError("time is up")
+
+
+@pytest.mark.usefixtures("alarm")  # restores the handler
+@pytest.mark.parametrize(
+    "handler",
+    [_deletes_its_arguments, _walks_the_stack, _Job(), _Job().__call__, partial(_Job(), "job")],
+    ids=["function", "stack", "object", "method", "partial"],
+)
+@pytest.mark.parametrize("during", ["wait", "request"])
+def test_the_exception_of_a_handler_that_drops_its_frame_propagates(
+    handler: Callable[[int, FrameType | None], None],
+    during: str,
+    server_of: ServerOf,
+    proxy: NewProxy,
+    connect: Connect,
+    name: str,
+) -> None:
+    server = server_of("redis")
+    assert isinstance(server, RedisServer)
+    wire = proxy(server)
+    client = connect(wire.url)
+    client.ping()
+    signal.signal(signal.SIGUSR1, handler)
+    if during == "request":
+        wire.reply_rule = lambda _: HOLD if client._state.claims else None
+
+    def is_blocked() -> bool:
+        if during == "request":
+            return bool(wire.held_replies)
+        return any(claim.wakeup for claim in client._state.registered_claims())
+
+    with fencedlock.Lock(name, client=connect(server.url)):
+        thread = _signal_when(is_blocked)
+        with pytest.raises(TimeLimitError, match="time is up"):
+            fencedlock.Lock(name, client=client).acquire(timeout=5)
+        thread.join()
+        wire.reply_rule = lambda _: None
 
 
 FIRST_CALLS = """
