@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from fencedlock._core.claims import KEPT, LOST
 from fencedlock._core.info import DETACHED, Holder, LockInfo
+from fencedlock._platform.clock import unix_seconds
 
 THREAD_NAME_MARK = "@"
 """Tells the name of a thread from the name of a task in ``Owner.holder``."""
@@ -67,7 +68,7 @@ def held_since(timestamp: float) -> str:
 
 def time_since(timestamp: float) -> str:
     """Return the age of a Unix timestamp in a short form, such as ``25.0s`` or ``3h``."""
-    seconds = max(0.0, time.time() - timestamp)
+    seconds = max(0.0, unix_seconds() - timestamp)
     for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
         if seconds >= 2 * length:
             return f"{seconds / length:.0f}{unit}"

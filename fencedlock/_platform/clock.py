@@ -1,4 +1,4 @@
-"""The library's only clock. It keeps running while the machine is suspended and cannot be set."""
+"""The library's clocks. They do not call ``time.time``, which an application's tests may mock."""
 
 from __future__ import annotations
 
@@ -25,13 +25,19 @@ performance counter. Times of different hosts are never compared.
 """
 
 
-def _read_system_clock() -> float:
+def _choose_wall_clock() -> Callable[[], float]:
     if sys.platform != "win32" and hasattr(time, "clock_gettime"):
-        return time.clock_gettime(time.CLOCK_REALTIME)  # freezegun does not replace this function.
-    return time.time()
+        return partial(time.clock_gettime, time.CLOCK_REALTIME)
+    return partial(time.time)  # noqa: TID251 - bound now, and hidden from freezegun
 
 
-_EPOCH_SECONDS = _read_system_clock() - now_seconds()
+unix_seconds: Callable[[], float] = _choose_wall_clock()
+"""Return the time like ``time.time``, even while a mock or freezegun has replaced that function.
+
+This clock can be set, so no lease or timeout may depend on it.
+"""
+
+_EPOCH_SECONDS = unix_seconds() - now_seconds()
 
 
 def steady_unix_seconds() -> float:

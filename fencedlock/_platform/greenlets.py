@@ -8,11 +8,11 @@ import select
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable
 from types import ModuleType
 from typing import TypeVar
 
+from fencedlock._platform.waits import sleep
 from fencedlock.errors import BackendUnavailableError, ConfigurationError
 
 POLL_SECONDS = 0.002
@@ -73,7 +73,7 @@ def call_without_blocking_eventlet(call: Callable[[], _T]) -> _T:
     because its threads are missing in a forked child.
     """
     patcher = sys.modules.get("eventlet.patcher")
-    if patcher is None or not patcher.is_monkey_patched("time"):
+    if patcher is None or not patcher.is_monkey_patched("thread"):
         return call()
     results: list[_T] = []
     errors: list[Exception] = []
@@ -89,7 +89,7 @@ def call_without_blocking_eventlet(call: Callable[[], _T]) -> _T:
     while not (results or errors):
         if os.getpid() != pid:  # A forked child has this greenlet, but not the thread.
             raise BackendUnavailableError("the process was forked while it was connecting")
-        time.sleep(POLL_SECONDS)
+        sleep(POLL_SECONDS)
     if errors:
         raise errors.pop()
     return results.pop()

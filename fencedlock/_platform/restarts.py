@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import functools
-import time
 from collections.abc import Callable
 from typing import ParamSpec
 
 from fencedlock._platform.log import logger
+from fencedlock._platform.waits import sleep
 
 PAUSE_SECONDS = 0.1
 """The pause before a restart, so that a lasting error does not occupy a processor."""
@@ -33,6 +33,6 @@ def restart_after_errors(loop: Callable[_P, None]) -> Callable[_P, None]:
                 if repr(error) != previous:
                     logger.exception("unexpected error in a background thread; continuing")
                 previous = repr(error)
-            time.sleep(PAUSE_SECONDS)
+            sleep(PAUSE_SECONDS)
 
     return run

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
@@ -60,5 +59,10 @@ def acquire_within(lock: _Lock, timeout_seconds: float = math.inf) -> bool:
 
 
 def sleep(seconds: float) -> None:
-    """Sleep like ``time.sleep``."""
-    wait_in_slices(time.sleep, seconds)
+    """Sleep like ``time.sleep``, which an application's tests may have replaced with a mock.
+
+    A reference to ``time.sleep`` would be no safer: the mock may be active during our import.
+    """
+    never_released = threading.Lock()
+    never_released.acquire()
+    acquire_within(never_released, seconds)

@@ -6,7 +6,6 @@ Threads and tasks share this code.
 from __future__ import annotations
 
 import math
-import time
 
 from fencedlock._core.claims import Hold
 from fencedlock._core.failures import add_context
@@ -14,6 +13,7 @@ from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import Renewed
 from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.waits import sleep
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.loss import (
@@ -164,7 +164,7 @@ def _send_renewal(
         left = give_up_at - now_seconds()
         if left <= 0 or not manual:
             break
-        time.sleep(min(left, pause_seconds(attempts)))
+        sleep(min(left, pause_seconds(attempts)))
     if isinstance(response, Renewed):
         renewal_succeeded(state, hold, response, operation)
     elif isinstance(response, Exception):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 import itertools
-import time
 import weakref
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -20,7 +19,7 @@ from queue import SimpleQueue
 from typing import NamedTuple, Protocol, TypeAlias
 
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import now_seconds, unix_seconds
 from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import Worker
@@ -313,7 +312,7 @@ class Recorder:
             self.count("observer_errors", claim.bound.name)
             return
         kind, _ = self._labels(claim)
-        event = Event(claim.bound.name, kind, outcome, seconds, time.time())
+        event = Event(claim.bound.name, kind, outcome, seconds, unix_seconds())
         self._events.put((contextvars.copy_context(), event))
         self._wakeup.wake()
         with suppress(RuntimeError):  # the system cannot start another thread

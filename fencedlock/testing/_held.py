@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -11,6 +10,7 @@ import pytest
 from fencedlock._base.handle import handle_of
 from fencedlock._core.leases import LeaseState
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.waits import sleep
 from fencedlock._runtime.loss import why_lost
 from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock.errors import FencedLockError, LockLostError
@@ -65,7 +65,7 @@ class Held:
         """Raise NotHeld unless the server has confirmed that the resource was held until then."""
         hold = self._hold
         while not (hold.is_settled or hold.state is LeaseState.LOST) and deadline.left():
-            time.sleep(POLL_SECONDS)  # the heartbeat is retrying the release
+            sleep(POLL_SECONDS)  # the heartbeat is retrying the release
         is_settled = hold.is_settled  # read first, because a loss is recorded before it is set
         if hold.state is LeaseState.LOST:
             raise self._lost()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from functools import cached_property  # noqa: TID251 - for the main thread only
 
@@ -16,6 +15,7 @@ from fencedlock._core.capabilities import Capabilities, Feature
 from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.clock import Deadline
+from fencedlock._platform.waits import sleep
 from fencedlock._runtime.takeover import take_over
 from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock._sync.semaphore import Permit
@@ -116,7 +116,7 @@ class Worker:
         """Wait until a group has no living members."""
         with Wait(self.client, [group]):
             while self.has_living_members(group):
-                time.sleep(POLL_SECONDS)
+                sleep(POLL_SECONDS)
 
     def close(self) -> None:
         """Release everything."""

@@ -14,7 +14,6 @@ import shutil
 import stat
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
@@ -29,6 +28,7 @@ from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.sockets import make_poll, poll_within
 from fencedlock._platform.threads import Worker
+from fencedlock._platform.waits import sleep
 from fencedlock.errors import BackendUnavailableError, ConfigurationError
 
 assert sys.platform != "win32" or not TYPE_CHECKING  # Type checkers skip the rest on Windows.
@@ -133,7 +133,7 @@ class EmbeddedServer:
             os.close(opened)
             raise
         while not _try_lock(opened, fcntl.LOCK_SH):  # A guardian is stopping the server.
-            time.sleep(POLL_SECONDS)
+            sleep(POLL_SECONDS)
         return opened
 
     def _ensure_private(self, found: os.stat_result) -> None:
@@ -179,7 +179,7 @@ class EmbeddedServer:
                     raise BackendUnavailableError(
                         f"the embedded server in {self.folder} is still starting"
                     )
-                time.sleep(POLL_SECONDS)
+                sleep(POLL_SECONDS)
             if not guardian.is_responding(self.folder):
                 self._start_guardian()
         finally:
@@ -231,7 +231,7 @@ def _reap_if_adopted(group: int) -> None:
 
 def _reap_all(group: int) -> None:
     while _reap(group):
-        time.sleep(REAP_SECONDS)  # Under gevent, a blocking waitpid would stop all greenlets.
+        sleep(REAP_SECONDS)  # Under gevent, a blocking waitpid would stop all greenlets.
 
 
 def _reap(group: int) -> bool:

@@ -8,7 +8,6 @@ itself again as a holder. Nothing here does I/O.
 from __future__ import annotations
 
 import re
-import time
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
@@ -27,6 +26,7 @@ from fencedlock._core.shared_locks import (
     info_of,
     may_overtake,
 )
+from fencedlock._platform.clock import unix_seconds
 from fencedlock.errors import BackendError
 
 THIS_WRITE = 0
@@ -330,7 +330,7 @@ def _admitted(entries: list[Entry]) -> Iterator[Entry]:
 
 
 def _may_pass(waiter: Entry, holders: list[Entry], limit: int) -> bool:
-    long_ago_ms = (time.time() - LONG_HOLD_SECONDS) * 1000  # a wrong clock affects only fairness
+    long_ago_ms = (unix_seconds() - LONG_HOLD_SECONDS) * 1000  # a wrong clock affects only fairness
     older = [
         each.value.permits
         for each in holders

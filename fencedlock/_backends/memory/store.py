@@ -7,7 +7,6 @@ An exclusive lock is treated as a shared lock that has only writers, so one set 
 from __future__ import annotations
 
 import math
-import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -30,7 +29,7 @@ from fencedlock._core.shared_locks import (
     may_overtake,
     refusal,
 )
-from fencedlock._platform.clock import now_seconds, steady_unix_seconds
+from fencedlock._platform.clock import now_seconds, steady_unix_seconds, unix_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.process import in_child, unlock_in_child
 from fencedlock._token import FencingToken, split_slot
@@ -79,7 +78,7 @@ class _Grant:
 
     def is_recent(self) -> bool:
         """Return True if, on a server, the first renewal of the hold would not yet be due."""
-        return 0 <= time.time() - self.since < self.lease_seconds / 3
+        return 0 <= unix_seconds() - self.since < self.lease_seconds / 3
 
     def is_orphaned(self) -> bool:
         """Return True if nobody is left to release the grant."""
@@ -290,7 +289,7 @@ class StoredLock:
         grants = list(self.grants.values())
         if not fits(request.permits, [grant.permits for grant in grants], request.limit.value):
             return False
-        long_ago = time.time() - LONG_HOLD_SECONDS
+        long_ago = unix_seconds() - LONG_HOLD_SECONDS
         for entry in list(self.queue.values()):
             if entry.claim is claim:
                 break
@@ -334,7 +333,7 @@ class StoredLock:
 
     def _new_grant(self, claim: Claim) -> _Grant:
         # Tokens follow the clock, so a fence that outlives this process accepts those of the next.
-        # A test that freezes time.time() must not move them.
+        # A test that freezes the clock must not move them.
         token = max(self._issued + 1, int(steady_unix_seconds() * 1e6))
         shared = claim.shared
         if shared is None:
@@ -349,7 +348,7 @@ class StoredLock:
         else:
             abandoned = self._abandoned
         return _Grant(
-            claim, allocation, token, time.time(), abandoned, permits, claim.lease_seconds
+            claim, allocation, token, unix_seconds(), abandoned, permits, claim.lease_seconds
         )
 
     def _allocate(self, request: PermitRequest) -> Allocation:

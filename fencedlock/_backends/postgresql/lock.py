@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import time
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
@@ -46,6 +45,7 @@ from fencedlock._core.shared_locks import WRITE, Allocation, info_of, refusal
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import interpreter_ends
+from fencedlock._platform.waits import sleep
 from fencedlock.errors import BackendError
 
 MIN_RECHECK_SECONDS = 0.01
@@ -385,7 +385,7 @@ class PostgreSQLLock:
             if reply != "signalled" or not deadline.left():
                 raise errors.of_termination(reply, self.name)
             has_signalled = True
-            time.sleep(TERMINATION_POLL_SECONDS)
+            sleep(TERMINATION_POLL_SECONDS)
         return has_signalled
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:

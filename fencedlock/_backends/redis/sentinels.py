@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from functools import partial
@@ -31,6 +30,7 @@ from fencedlock._platform.log import logger
 from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.sockets import socket_timeout_for
 from fencedlock._platform.threads import Worker
+from fencedlock._platform.waits import sleep
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import (
     BackendError,
@@ -194,7 +194,7 @@ class Sentinels:
         while self.is_replacing_master():
             if self._closed or not deadline.left():
                 return False
-            time.sleep(min(CHECK_SECONDS, deadline.left()))
+            sleep(min(CHECK_SECONDS, deadline.left()))
         return True
 
     def explain_outage(self) -> str:
@@ -381,7 +381,7 @@ class Sentinels:
                 self._read_messages(client)
             except Exception as error:
                 logger.debug("can't subscribe to a sentinel: %s", error)
-                time.sleep(PAUSE_SECONDS)
+                sleep(PAUSE_SECONDS)
 
     def _read_messages(self, client: RedisClient) -> None:
         with closing(client.pubsub()) as channel:

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 import fencedlock._platform.clock
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._platform import interrupts, threads
+from fencedlock._platform import interrupts, threads, waits
 from fencedlock._runtime import deadlocks, owners, scheduler, thread_driver
 from tests.tools.simulation.world import Thread, World
 
@@ -311,6 +311,8 @@ def system_of(*modules: Any) -> Iterator[Patches]:
         ]
         everywhere: dict[Any, Any] = {
             fencedlock._platform.clock.now_seconds: now_seconds,
+            fencedlock._platform.clock.unix_seconds: wall_clock,
+            waits.sleep: sleep,
             owners.current_owner: current_owner,
             owners.new_claim_id: new_claim_id,
             owners.new_client_id: _random_hex,

@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable
 from importlib import import_module
 from pathlib import Path
@@ -20,6 +19,7 @@ from fencedlock._platform.greenlets import is_patched_by_gevent
 from fencedlock._platform.interrupts import Event, make_mutex
 from fencedlock._platform.process import FORK_ADVICE, around_fork, in_child, not_forked
 from fencedlock._platform.threads import SharedWeakSet
+from fencedlock._platform.waits import sleep
 from fencedlock.errors import BackendMisconfiguredError, BackendUnavailableError, ConfigurationError
 
 if TYPE_CHECKING:
@@ -209,7 +209,7 @@ class Gate:
         while (
             any(ident != me for ident in list(self.inside.values())) and now_seconds() < give_up_at
         ):
-            time.sleep(0.001)
+            sleep(0.001)
 
 
 class Forkable(Protocol):
@@ -348,7 +348,7 @@ def _wait_for_threads_to_end(give_up_at: float) -> bool:
     while _grpc_is_alive():
         if now_seconds() >= give_up_at:
             return False
-        time.sleep(0.001)
+        sleep(0.001)
     return True
 
 

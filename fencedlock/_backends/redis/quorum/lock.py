@@ -18,7 +18,6 @@ server, so there is only one holder, provided that a server that has restarted s
 from __future__ import annotations
 
 import random
-import time
 from collections import Counter
 from collections.abc import Callable, MutableMapping, Sequence
 from dataclasses import replace
@@ -59,8 +58,9 @@ from fencedlock._core.responses import (
     Waiting,
     confirms_release,
 )
-from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._platform.clock import Deadline, now_seconds, unix_seconds
 from fencedlock._platform.interrupts import Mutex
+from fencedlock._platform.waits import sleep
 from fencedlock.errors import BackendUnavailableError
 
 CLOCK_TIMEOUT_SECONDS = 0.5
@@ -144,7 +144,7 @@ class QuorumLock:
         If no server reports its time, use the clock of this host. The time determines the claim's
         position in the queues.
         """
-        return max(self._times_us(), default=time.time_ns() // 1000)
+        return max(self._times_us(), default=int(unix_seconds() * 1e6))
 
     def _ask_for_time(self, timeout_seconds: float) -> float:
         """Learn the time of at least one server. Return the timeout for the request of the lock.
@@ -275,7 +275,7 @@ class QuorumLock:
             # about to end, like a hold that was released a moment ago.
             if ballot.is_outvoted(now) or retry_at >= give_up_at:
                 break
-            time.sleep(max(0.0, min(retry_at - now, SPLIT_SECONDS)))
+            sleep(max(0.0, min(retry_at - now, SPLIT_SECONDS)))
         return Busy(ballot.holder_id, reason)
 
     def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[object]:
