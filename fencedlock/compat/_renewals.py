@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from fencedlock._platform.log import logger
 from fencedlock._platform.restarts import restart_after_errors
-from fencedlock._platform.threads import become_service_thread
+from fencedlock._platform.threads import ServiceThread, become_service_thread
 from fencedlock._platform.waits import wait_in_slices
 from fencedlock.compat._keys import is_redis_error
 from fencedlock.compat._steps import finish, start_task
@@ -54,7 +54,7 @@ class ThreadRenewal:
 
     def __init__(self, job: Job) -> None:
         self._stopped = threading.Event()
-        self._thread = threading.Thread(
+        self._thread = ServiceThread(
             target=_renew_in_thread,
             args=(job, self._stopped, weakref.ref(self)),
             name="fencedlock-renewal",
