@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from fencedlock._backends.contact import Contact
+from fencedlock._backends.failed_handshake import FailedHandshake
 from fencedlock._backends.floors import Floors
 from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.connection import OWN_PATH, Connection
@@ -86,6 +87,7 @@ class Server:
         self.is_behind_proxy: bool = False
         """True if a pooler or a proxy has answered the latest new connection."""
         self._contact = contact
+        self._failed_handshake = FailedHandshake()
         self._handshake_seconds = 0.0
         """How long the last handshake took. psycopg does not reveal the steps of a handshake."""
         self._prefix = ""
@@ -108,7 +110,12 @@ class Server:
     def _open(self) -> Connection:
         began_at = now_seconds()
         self._hosts.progress.expect_handshake(self._handshake_seconds)
-        connection = self._hosts.connect(was_reached=self._contact.is_made)
+        try:
+            connection = self._hosts.connect(was_reached=self._contact.is_made)
+        except BackendError as error:
+            self._failed_handshake.record(error)
+            raise
+        self._failed_handshake.clear()
         greeted_at = connection.hello.asked_at
         most_seconds = HANDSHAKE_ROUND_TRIPS * (now_seconds() - greeted_at)
         self._handshake_seconds = min(greeted_at - began_at, most_seconds)
@@ -239,6 +246,7 @@ class Server:
                     continue
                 attempts -= 1
                 if attempts == 0 or is_final(error):
+                    self._failed_handshake.explain(error)
                     record_attempt(error, sent=is_replayed, asked_at=began_at)
                     raise
             except FencedLockError as error:

@@ -403,6 +403,7 @@ class Connections:
         if meaning_of(error).meaning is Meaning.MOVED_AWAY:
             self.hang_up("the server became a replica")
         ours = self._connector.error_for(error)
+        self._connector.failed_handshake.explain(ours)
         if isinstance(ours, BackendUnavailableError):
             self._callbacks.on_failure()
         return ours
@@ -536,20 +537,27 @@ class Connections:
             )
         wire = Wire(self._connector(), self._generation)
         known.add(weakref.ref(wire, known.discard))
+        began_at = now_seconds()
         try:
-            self._connector.open(wire, max(MIN_WAIT_SECONDS, until - now_seconds()))
+            self._connector.open(wire, max(MIN_WAIT_SECONDS, until - began_at))
         except BaseException as error:
             self.drop(wire)
             raise_if_handlers(error)
             if not isinstance(error, Exception):
                 raise
             if wire.generation == self._generation or now_seconds() >= until:
-                raise self._connector.connecting_error(error) from error
+                raise self._handshake_error(error, began_at) from error
         if wire.generation != self._generation:  # The connection leads to the former master.
             self.drop(wire)
             return self._open(known, until)
+        self._connector.failed_handshake.clear()
         self._callbacks.on_new()
         return wire
+
+    def _handshake_error(self, error: Exception, began_at: float) -> FencedLockError:
+        ours = self._connector.connecting_error(error)
+        self._connector.failed_handshake.record(ours, began_at)
+        return ours
 
     def drop(self, wire: Wire) -> None:
         """Close a connection, and wake a thread that waits for one."""

@@ -18,6 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from fencedlock._backends.contact import Contact
+from fencedlock._backends.failed_handshake import FailedHandshake
 from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.clients import REDIS_PORT, Endpoint
 from fencedlock._backends.redis.errors import (
@@ -97,8 +98,8 @@ class Connector:
     """Creates connections with the settings of an existing redis-py or valkey-py client.
 
     Any thread that opens a connection may add to the cache ``_classes``, and any thread may write
-    ``_has_checked_time`` and ``_ignores_tls``. There is no mutex, because a race only creates an
-    equivalent class twice, or changes which connection is checked. The other fields never change.
+    ``_has_checked_time``. There is no mutex, because a race only creates an equivalent class twice,
+    or changes which connection is checked. The other fields never change.
 
     Args:
         client: The client of redis-py or valkey-py.
@@ -124,10 +125,9 @@ class Connector:
         self.exceptions: ModuleType = import_module(f"{package}.exceptions")
         self._package = package
         self.progress: Progress = Progress()
+        self.failed_handshake: FailedHandshake = FailedHandshake()
         self._classes: dict[type, type] = {}
         self._has_checked_time = False
-        self._ignores_tls = False
-        """True if the server has ignored the TLS handshake of a first connection."""
         self.socket_timeout_seconds: float | None = self._pool.connection_kwargs.get(
             "socket_timeout"
         )
@@ -163,7 +163,8 @@ class Connector:
 
     def _class_of(self, connection_class: type) -> type:
         """Return the class to use in place of the user's connection class."""
-        return with_socket_wrapper(connection_class, partial(_open_bounded, self.progress))
+        wrap = partial(_open_bounded, self.progress, self.failed_handshake)
+        return with_socket_wrapper(connection_class, wrap)
 
     def open(self, wire: Wire, timeout_seconds: float) -> None:
         """Open a connection. Until that has succeeded once, also check what is at the address.
@@ -306,9 +307,6 @@ class Connector:
 
     def unfinished_error(self) -> BackendUnavailableError:
         """Return the error for a caller that can't wait any longer for a handshake."""
-        # A handshake in the background outlasts its caller, so only a later caller learns this.
-        if self._ignores_tls and not self._contact.is_made:
-            return as_final(self._cannot_connect(NO_HANDSHAKE))
         reason = UNFINISHED
         if self._password is not None and self._password.is_function:
             reason += ". It is also possible that the password function has not returned in time"
@@ -321,7 +319,6 @@ class Connector:
         if ours is error or meaning_of(error).meaning is not Meaning.REFUSED:
             return ours  # For example, the server has replied that it is loading its data.
         if is_silent_handshake(error):
-            self._ignores_tls = True
             return as_final(self._cannot_connect(NO_HANDSHAKE))
         if self.is_timeout(error):
             return with_reason(self._cannot_connect(NO_REPLY), "timeout")
@@ -363,7 +360,10 @@ class Connector:
 
 
 def _open_bounded(
-    progress: Progress, connect: Callable[[], socket.socket], timeout_seconds: float
+    progress: Progress,
+    failed_handshake: FailedHandshake,
+    connect: Callable[[], socket.socket],
+    timeout_seconds: float,
 ) -> BoundedSocket:
     """Open a socket, and leave the rest of the timeout for the handshake of the client package."""
     began_at = now_seconds()
@@ -375,6 +375,7 @@ def _open_bounded(
         raise ConnectionAbortedError("the process was forked while it was connecting")
     sock.settimeout(max(1e-3, give_up_at - now_seconds()))
     progress.handshake_advanced(began_at)
+    failed_handshake.connected()
     return BoundedSocket(sock, give_up_at, partial(progress.handshake_replied, began_at))
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 
 import fencedlock
 from tests.support.fixture_types import Connect, NewContender
@@ -73,3 +75,37 @@ def test_a_tls_mismatch_error_suggests_the_right_scheme(
     with pytest.raises(fencedlock.BackendError, match=words) as caught:
         fencedlock.RLock("x", client=client).acquire(False)
     assert "password" not in str(caught.value)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning")
+def test_tls_is_no_longer_blamed_for_a_freeze_once_a_tls_handshake_has_succeeded(
+    tls: tuple[RedisServer, int, Path], connect: Connect
+) -> None:
+    server, port, authority = tls
+    logging_in = threading.Event()
+    may_log_in = threading.Event()
+
+    class SlowLogin(redis.CredentialProvider):
+        def get_credentials(self) -> tuple[str, str]:
+            logging_in.set()
+            may_log_in.wait(60)
+            return "default", "any"
+
+    raw = redis.Redis(
+        "127.0.0.1", port, ssl=True, ssl_ca_certs=str(authority), credential_provider=SlowLogin()
+    )
+    lock = fencedlock.Lock("x", client=connect(raw, socket_timeout=3))
+
+    def error() -> str:
+        with pytest.raises(fencedlock.BackendUnavailableError) as caught:
+            lock.acquire(timeout=0.1)
+        return str(caught.value)
+
+    server.freeze()
+    eventually(lambda: "ago: can't connect" in error())
+    server.thaw()
+    eventually(lambda: error() and logging_in.is_set())
+    message = error()
+    may_log_in.set()
+    assert "TLS" not in message

@@ -12,6 +12,7 @@ from fencedlock._backends.etcd.rpc.grpc_process import Gate
 from fencedlock._backends.etcd.rpc.leader_check import NO_LEADER, LeaderCheck
 from fencedlock._backends.etcd.rpc.round_trips import RoundTrips
 from fencedlock._backends.etcd.rpc.settings import Settings
+from fencedlock._backends.failed_handshake import FailedHandshake
 from fencedlock._core.failures import as_final, with_reason
 from fencedlock._core.messages import numbered
 from fencedlock._platform.clock import now_seconds
@@ -43,6 +44,8 @@ class Failures:
         self._round_trips = round_trips
         self._latest: dict[int, _Failure] = {}
         self._checks: dict[int, LeaderCheck] = {}
+        self.connecting: list[FailedHandshake] = [FailedHandshake() for _ in settings.endpoints]
+        self.login: FailedHandshake = FailedHandshake()
 
     def record(self, error: RpcError, channel: Channel, grpc: Any, gate: Gate) -> None:
         """Record that an endpoint is unavailable. If it is connected, ask it about its leader."""
@@ -51,6 +54,11 @@ class Failures:
         was_silent = is_timeout(error) or "connection attempt timed out" in details
         failure = _Failure(now_seconds(), details, channel.is_connected, was_silent)
         self._latest[index] = failure
+        if failure.was_connected:
+            self.connecting[index].clear()
+        elif not was_silent:
+            text = self._describe(self._settings.endpoints[index], failure, was_reached=False)
+            self.connecting[index].record(BackendUnavailableError(text))
         check = self._checks.get(index)
         if failure.was_connected and not (check and check.is_running):
             self._checks[index] = LeaderCheck(grpc, channel, gate, self._current_check(index))
@@ -105,11 +113,13 @@ class Failures:
             if index in leaderless:
                 texts.append(f"etcd at {endpoint} is running, but has no leader")
             elif index in failures:
-                texts.append(self._describe(endpoint, failures[index], was_reached=was_reached))
+                failure = failures[index]
+                text = self._describe(endpoint, failure, was_reached=was_reached)
+                texts.append(self.connecting[index].quoted_in(text) if failure.was_silent else text)
             else:
                 texts.append(f"etcd at {endpoint} has not been tried yet")
         if not leaderless:
-            return numbered(texts)
+            return self.login.quoted_in(numbered(texts))
         return (
             f"{numbered(texts)}. Unless an election is in progress, a member without a leader has "
             "no quorum: check that a majority of the members are running and can reach each other"

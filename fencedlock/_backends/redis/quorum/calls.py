@@ -300,7 +300,8 @@ def describe_failures(nodes: Sequence[Node], results: Sequence[object]) -> str:
     for node, result in zip(nodes, results, strict=True):
         where = node.connector.where
         if result is UNDECIDED:
-            texts.append(f"the lock server at {where} did not respond in time")
+            silence = f"the lock server at {where} did not respond in time"
+            texts.append(node.connector.failed_handshake.quoted_in(silence))
         elif isinstance(result, Exception):
             texts.append(str(result) if where in str(result) else f"{where}: {result}")
     text = numbered(texts)

@@ -1,0 +1,59 @@
+"""Tells a caller whose time has run out why the client has no connection. See decision 52."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from fencedlock._core.failures import is_timeout
+from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import FencedLockError
+
+
+class _Failure(NamedTuple):
+    at: float
+    message: str
+    was_connected: bool
+
+
+class FailedHandshake:
+    """The latest failure to connect or to log in to one server, until a handshake succeeds.
+
+    A handshake can outlast its caller. If all callers have short timeouts, none of them would learn
+    of a wrong password or host name. Any thread may call the methods, without a mutex.
+    """
+
+    def __init__(self) -> None:
+        self._failure: _Failure | None = None
+        self._connected_at = 0.0
+
+    def record(self, error: FencedLockError, began_at: float = 0.0) -> None:
+        """Record the error of a handshake. A bare timeout quotes the previous failure instead."""
+        if is_timeout(error):
+            self.explain(error)
+        else:
+            self._failure = _Failure(now_seconds(), str(error), self._connected_at > began_at)
+
+    def connected(self) -> None:
+        """Record that only the login is left. That disproves a failure of the lookup or of TLS."""
+        self._connected_at = now_seconds()
+        failure = self._failure
+        if failure is not None and not failure.was_connected:
+            self.clear()
+
+    def clear(self) -> None:
+        """Record that a handshake has succeeded."""
+        self._failure = None
+
+    def explain(self, error: FencedLockError) -> None:
+        """Quote the failure in a timeout. Other errors have a cause of their own."""
+        if is_timeout(error):
+            error.args = (self.quoted_in(str(error)),)
+
+    def quoted_in(self, message: str) -> str:
+        """Return the message of a timeout, followed by the failure if there is one."""
+        failure = self._failure
+        if failure is None or failure.message in message:
+            return message
+        seconds = now_seconds() - failure.at
+        quote = f"An attempt to connect failed {seconds:.0f} s ago: {failure.message}"
+        return f"{message.rstrip('.')}. {quote}"
