@@ -347,10 +347,14 @@ class Server:
 
     def _install(self, connection: Connection) -> BackendError | None:
         """Create the tables and functions. Return the error if the server refuses."""
+        until = now_seconds() + self._timeout_seconds
         try:
-            connection.query(_READ_COMMITTED + DDL, now_seconds() + self._timeout_seconds)
+            connection.query(_READ_COMMITTED + DDL, until)
         except StatementError as error:
             return errors.of_installation(error, self.settings.target, connection.hello.role)
+        except BackendUnavailableError as error:
+            record_deadline(error, until)  # Otherwise the caller would seem to have woken late.
+            raise
         return None
 
     def _refused(self, error: StatementError, connection: Connection) -> BackendError:

@@ -61,6 +61,18 @@ def test_many_processes_start_on_an_empty_database(case: str, new_database: NewD
     assert database.sql("SELECT count(*) FROM fencedlock.locks") == [STARTERS]
 
 
+def test_an_installation_that_times_out_is_not_blamed_on_the_client(
+    database: Database, connect: Connect
+) -> None:
+    """It gets ``socket_timeout``, so its caller wakes long after its own timeout."""
+    lock = fencedlock.RLock("x", client=connect(database.url(), socket_timeout=2))
+    with database.connect() as migration:
+        migration.execute("BEGIN; CREATE SCHEMA fencedlock")
+        with pytest.raises(fencedlock.BackendUnavailableError) as caught:
+            lock.acquire(timeout=0.1)
+    assert "has woken" not in str(caught.value)
+
+
 def test_the_sql_has_no_long_number_without_a_name() -> None:
     files = Path(constants.__file__).parent.glob("sql/*.sql")
     sql = re.sub("--.*", "", "".join(file.read_text() for file in files))
