@@ -47,8 +47,8 @@ SUSPICION = ". The cause may also lie in the client: "
 """Separates a backend's message from a stall that is another possible cause."""
 
 CAUSES_OF_PAUSES = (
-    "Possible causes: a garbage collection, C code that held the GIL, SIGSTOP, or a suspended or "
-    "overloaded host"
+    "Possible causes: a garbage collection, C code that held the GIL, a greenlet that computed, "
+    "SIGSTOP, or a suspended or overloaded host"
 )
 
 
@@ -123,8 +123,8 @@ class Pause(NamedTuple):
         if self.load.can_delay_by(self.seconds):
             return (
                 f"this process was paused or overloaded for at least {seconds} s ({self.load}). "
-                "Possible causes: too many threads that compute, a garbage collection, or C code "
-                "that held the GIL"
+                "Possible causes: threads or greenlets that compute, a garbage collection, or C "
+                "code that held the GIL"
             )
         return f"this process was paused for at least {seconds} s. {CAUSES_OF_PAUSES}"
 
@@ -225,25 +225,21 @@ class Stalls:
     def explain(self, error: FencedLockError, attempt: Attempt, server: Server) -> None:
         """Put a stall into the message of a request's timeout, if it may be the cause.
 
-        The backend's message stays if the server may be at fault as well. Otherwise the error gets
-        the reason ``stall``.
+        Only a pause replaces the backend's message. A server that responds to other requests may
+        still hold back writes. The reason ``stall`` means that the error shows no outage.
         """
         if not has_reason(error, "timeout"):
             return
         self._ended_late(error, attempt)
-        if cause := self._cause_of(attempt, server):
-            error.args = (f"a request timed out, {cause}",)
+        if server is not Server.DOWN and (pause := self._pause_in(attempt)):
+            error.args = (f"a request timed out, because {pause}",)
+            with_reason(error, "stall")
+        elif server is Server.RESPONDING and (load := self.load()).is_full:
+            error.args = (f"{error}{SUSPICION}{load.as_overload()}",)
             with_reason(error, "stall")
         elif suspicion := self._suspicion_about(attempt):
             error.args = (f"{error}{SUSPICION}{suspicion}",)
             with_reason(error, "timeout or stall")
-
-    def _cause_of(self, attempt: Attempt, server: Server) -> str:
-        if server is not Server.DOWN and (pause := self._pause_in(attempt)):
-            return f"because {pause}"
-        if server is Server.RESPONDING and (load := self.load()).is_full:
-            return f"although the lock server is responding: {load.as_overload()}"
-        return ""
 
     def _suspicion_about(self, attempt: Attempt) -> str:
         return self.describe(attempt.asked_at - RECOVERY_SECONDS, attempt.timeout_seconds)

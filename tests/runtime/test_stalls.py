@@ -16,10 +16,10 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import AcquireTimeoutError, BackendUnavailableError
-from fencedlock._core.failures import record_deadline, timed_out
+from fencedlock._core.failures import has_reason, record_deadline, timed_out
 from fencedlock._core.retries import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.stalls import Attempt, Load, Server, Stalls
+from fencedlock._runtime.stalls import Attempt, Load, Pause, Server, Stalls
 from tests.runtime.stalling_process import TIMEOUT_SECONDS
 from tests.support.any_server import any_kind_of, for_release
 from tests.support.programs import Program
@@ -95,29 +95,36 @@ class TestExplanation:
         return str(error)
 
     @pytest.mark.parametrize(
-        ("load", "server", "blames_server", "blames_process"),
+        ("load", "server", "blames_process", "is_outage"),
         [
-            (Load(0.1, 200), Server.RESPONDING, True, False),
-            (Load(0.1, 200), Server.UNKNOWN, True, False),
-            (Load(1.0, 3), Server.UNKNOWN, True, False),
+            (Load(0.1, 200), Server.RESPONDING, False, True),
+            (Load(0.1, 200), Server.UNKNOWN, False, True),
+            (Load(1.0, 3), Server.UNKNOWN, False, True),
             (Load(1.0, 200), Server.UNKNOWN, True, True),
-            (Load(1.0, 200), Server.RESPONDING, False, True),
-            (Load(1.0, 3), Server.RESPONDING, False, True),
-            (Load(0.2, 200, lag_seconds=0.1), Server.RESPONDING, False, True),
+            (Load(1.0, 200), Server.RESPONDING, True, False),
+            (Load(1.0, 3), Server.RESPONDING, True, False),
+            (Load(0.2, 200, lag_seconds=0.1), Server.RESPONDING, True, False),
         ],
     )
     def test_an_overload_is_named_only_if_it_can_explain_the_timeout(
         self,
         load: Load,
         server: Server,
-        blames_server: bool,
         blames_process: bool,
+        is_outage: bool,
         monkeypatch: pytest.MonkeyPatch,
     ) -> None:
         stalls = Stalls()
         monkeypatch.setattr(stalls, "load", lambda: load)
-        text = self.explained(stalls, timed_out("no response"), server)
-        assert ("no response" in text, "overloaded" in text) == (blames_server, blames_process)
+        error = timed_out("no response")
+        text = self.explained(stalls, error, server)
+        assert text.startswith("no response")  # A responding server may still hold back writes.
+        assert ("overloaded" in text) is blames_process
+        assert has_reason(error, "stall") is not is_outage
+
+    @pytest.mark.parametrize("load", [Load(1.0, 2), Load(1.0, 200)])
+    def test_a_greenlet_is_a_possible_cause_of_a_pause(self, load: Load) -> None:
+        assert "greenlet" in str(Pause(3, 0, load))
 
     def test_a_pause_explains_a_timeout_but_no_other_error(self) -> None:
         stalls = Stalls()
