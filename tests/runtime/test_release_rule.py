@@ -100,6 +100,9 @@ def test_a_lease_that_expires_while_a_multi_lock_is_being_released_raises_no_err
     wire = proxy(server)
     client = connect(wire.url, ttl=600, outage_timeout=1)
     client.statistics()
+    wait_for_heartbeat(client)  # Its check of the settings would take the only connection.
+    backend: Any = client._state.backend
+    eventually(lambda: backend.connections._trim_at)
 
     def expire_last_lock(request: bytes) -> str:
         if wire.is_call(request, "release"):

@@ -23,6 +23,7 @@ from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex, wait_without_mutexes
 from fencedlock._platform.process import reset_if_forked
+from fencedlock._platform.threads import is_heartbeat_thread
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendError
 
@@ -171,8 +172,6 @@ class Pool:
         """Each thread's queued loan, until it is over. Searching the queues would slow a crowd."""
         self.responded_at: float = 0.0
         self._patience_seconds = 0.0
-        self._heartbeat_thread: int | None = None
-        """The thread that calls :meth:`trim`. No lease is renewed while it waits in the queue."""
         self._watched_at = -math.inf
         """The time of the last call of :meth:`was_disconnected`."""
         self._full_until = 0.0
@@ -314,7 +313,7 @@ class Pool:
 
     def _take_slot(self, loan: Loan) -> Slot | None:
         """Return a slot, or None if the loan has got its reply instead."""
-        is_heartbeat = loan.thread == self._heartbeat_thread
+        is_heartbeat = is_heartbeat_thread()
         loan.is_urgent = loan.is_urgent or is_heartbeat or self._is_closing
         if not self._is_closing:
             near_seconds = min(RESERVE_AFTER_SECONDS, loan.timeout_seconds / 10)
@@ -437,7 +436,6 @@ class Pool:
 
     def trim(self, now: float) -> float | None:
         """Close the connections that are idle. Return when to call again, if at all."""
-        self._heartbeat_thread = threading.get_ident()
         kept = 1 if now - self._watched_at < IDLE_SECONDS else 0
 
         def count() -> int:

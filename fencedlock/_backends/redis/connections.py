@@ -35,7 +35,12 @@ from fencedlock._platform.interrupts import (
 )
 from fencedlock._platform.process import not_forked, reset_if_forked
 from fencedlock._platform.sockets import is_plain, readable_among
-from fencedlock._platform.threads import Outcome, is_service_thread, run_in_background
+from fencedlock._platform.threads import (
+    Outcome,
+    is_heartbeat_thread,
+    is_service_thread,
+    run_in_background,
+)
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import BackendUnavailableError, FencedLockError
 
@@ -155,7 +160,7 @@ class Connections:
     - ``_generation``: any thread, in :meth:`hang_up` and :meth:`forget`. The increment is not
       atomic, but the value is only compared for equality.
     - ``_has_lost_one``: set by whoever closes a connection, cleared by :meth:`was_disconnected`.
-    - ``_trim_at``, ``_heartbeat_thread``: :meth:`trim`.
+    - ``_trim_at``: :meth:`trim`.
     - ``_closed``: :meth:`close` and :meth:`forget`. It is never cleared.
     """
 
@@ -172,8 +177,6 @@ class Connections:
         """The connections of subscribers and event loops, which do not count towards the limit."""
         self._waiting: list[_Place] = []
         """The requests that wait for a connection, in the order in which they become overdue."""
-        self._heartbeat_thread: int | None = None
-        """The thread that calls :meth:`trim`. No lease is renewed while it waits."""
         self._handshakes = Handshakes(connector.progress)
         self._closed = False
         self._generation = 0
@@ -421,7 +424,7 @@ class Connections:
         if opens_first and self._handshakes.try_begin(thread, timeout_seconds):
             return self._grow(thread, now_seconds() + timeout_seconds)
         overdue_at = now_seconds() + min(timeout_seconds / 10, OVERTAKE_SECONDS)
-        if urgent or thread == self._heartbeat_thread:
+        if urgent or is_heartbeat_thread():
             overdue_at = -math.inf
         place = _Place(Wakeup(), overdue_at)
         try:
@@ -610,7 +613,6 @@ class Connections:
 
         Return the local time at which to call this again, or None if at most one is left.
         """
-        self._heartbeat_thread = threading.get_ident()
         if now >= self._trim_at:
             time_slice = Deadline(TRIM_SECONDS)
             self._trim_at = now + IDLE_SECONDS

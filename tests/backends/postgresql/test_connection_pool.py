@@ -17,6 +17,7 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._platform.threads import Worker
 from tests.backends.postgresql.databases import Database
 from tests.backends.postgresql.helpers import pool_of
 from tests.support.fixture_types import Connect, NewContender
@@ -376,3 +377,17 @@ def test_an_invalid_max_connections_is_rejected(url: object, count: Any, words: 
     pytest.importorskip("psycopg", exc_type=ImportError)
     with pytest.raises(fencedlock.ConfigurationError, match=words):
         fencedlock.connect(url, max_connections=count)
+
+
+def test_the_first_request_of_the_heartbeat_may_have_the_last_connection(
+    database: Database, connect: Connect
+) -> None:
+    from fencedlock._backends.postgresql.pool import Loan
+
+    pool = pool_of(connect(database.url()))
+    loan = Loan(60)
+    heartbeat = Worker(partial(pool.take, loan), "fencedlock-heartbeat", is_heartbeat=True)
+    heartbeat.start()
+    heartbeat.wait(60)
+    pool.give_back(loan)
+    assert loan.is_urgent

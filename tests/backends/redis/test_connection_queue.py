@@ -14,6 +14,7 @@ from fencedlock._backends.redis import connections, handshakes
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.quorum import nodes
 from fencedlock._backends.redis.scripts import pack
+from fencedlock._platform.threads import Worker
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.proxy import LOSE, Proxy
 from tests.support.servers import RedisServer
@@ -94,6 +95,16 @@ def test_any_request_of_the_heartbeat_goes_first(full: FullPool) -> None:
     clean_up = full.client._state.scheduler.clean_up
     full.queue(clean_up, "a test", lambda _: full.echo("heartbeat"), lambda: float("inf"))
     full.serve()
+    assert full.order() == ["heartbeat", "caller"]
+
+
+def test_a_thread_that_works_for_the_heartbeat_goes_first(full: FullPool) -> None:
+    """In a cluster, such a thread sends the heartbeat's requests to each master."""
+    helper = Worker(lambda: full.echo("heartbeat"), "fencedlock-heartbeat", is_heartbeat=True)
+    full.queue(full.echo, "caller")
+    full.queue(helper.start)
+    full.serve()
+    helper.wait(60)
     assert full.order() == ["heartbeat", "caller"]
 
 
