@@ -95,7 +95,7 @@ class EmbeddedServer:
                     super().connect()  # type: ignore[no-untyped-call]
 
         return redis.Redis(
-            connection_pool=redis.ConnectionPool(EmbeddedConnection, path=self.socket)
+            connection_pool=redis.ConnectionPool(EmbeddedConnection, path=self.socket, protocol=2)
         )
 
     def enter(self) -> None:

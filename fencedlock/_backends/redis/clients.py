@@ -92,21 +92,24 @@ def client_of(
     if with_tls and address.options.get("ssl_cert_reqs") != "none":
         # By default, redis-py before 6 accepts a certificate for any host name.
         pool_arguments["ssl_check_hostname"] = True
+    # Our connections always use RESP2. For RESP3, redis-py would add internal settings to the pool.
+    options = {name: value for name, value in address.options.items() if name != "protocol"}
     try:
         login = f"{quote(address.user, safe='')}:{quote(address.password, safe='')}"
         pool = (pool_class or redis.ConnectionPool).from_url(
             f"{address.scheme}://{login}@{address.hosts[0]}{quote(address.path)}"
-            f"?{urlencode(address.options)}",
+            f"?{urlencode(options)}",
             socket_timeout=timeout_seconds,
+            protocol=2,
             **pool_arguments,
         )
         # Creating a connection, without opening it, reveals invalid options now.
         pool.connection_class(**pool.connection_kwargs)
     except (TypeError, ValueError, AttributeError, redis.RedisError):
         # The message of redis-py may quote a secret, so it is left out.
-        options = ", ".join(f"{name}=" for name in address.options) or "none"
+        names = ", ".join(f"{name}=" for name in address.options) or "none"
         raise address.error(
-            f"was rejected by redis-py: check the values of its options ({options})"
+            f"was rejected by redis-py: check the values of its options ({names})"
         ) from None
     return redis.Redis(connection_pool=pool)
 

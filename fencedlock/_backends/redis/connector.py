@@ -71,7 +71,7 @@ _UNCOPIED_SETTINGS = (
     "event_dispatcher",
     "himport",
 )
-"""Prefixes of the pool's connection settings that are not passed on to our connections."""
+"""Prefixes of the internal settings of a user's client, which our RESP2 connections may refuse."""
 
 
 _CLIENT_SIDE_PACKAGES = (

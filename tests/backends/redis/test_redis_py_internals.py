@@ -98,3 +98,26 @@ def test_a_missing_parser_is_reported_before_a_lock_is_requested(
     with pytest.raises(fencedlock.BackendMisconfiguredError, match=r"WithoutParser.*_parser"):
         fencedlock.RLock(name, client=connect(redis.Redis(connection_pool=pool))).acquire(timeout=5)
     assert not fencedlock.RLock(name, client=connect(server.url)).locked()
+
+
+@pytest.mark.parametrize(
+    ("kind", "option"),
+    [
+        ("valkey", ""),
+        ("valkey", "protocol=3"),
+        pytest.param("sentinel", "protocol=3&sentinel_protocol=3", marks=pytest.mark.slow),
+        pytest.param("cluster", "", marks=pytest.mark.slow),
+        pytest.param("quorum", "", marks=pytest.mark.slow),
+    ],
+)
+def test_a_url_does_not_depend_on_the_names_of_internal_settings(
+    kind: str,
+    option: str,
+    own_server: Callable[..., RedisServer],
+    connect: Connect,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("fencedlock._backends.redis.connector._UNCOPIED_SETTINGS", ())
+    url = own_server(kind).url
+    with fencedlock.Lock("x", client=connect(f"{url}?{option}" if option else url)):
+        pass
