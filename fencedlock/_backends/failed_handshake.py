@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from fencedlock._core.failures import is_timeout
@@ -25,12 +26,13 @@ class FailedHandshake:
     def __init__(self) -> None:
         self._failure: _Failure | None = None
         self._connected_at = 0.0
+        self._succeeded_at = 0.0
 
-    def record(self, error: FencedLockError, began_at: float = 0.0) -> None:
+    def record(self, error: FencedLockError, began_at: float = math.inf) -> None:
         """Record the error of a handshake. A bare timeout quotes the previous failure instead."""
         if is_timeout(error):
             self.explain(error)
-        else:
+        elif began_at >= self._succeeded_at:  # Otherwise another handshake has overtaken this one.
             self._failure = _Failure(now_seconds(), str(error), self._connected_at > began_at)
 
     def connected(self) -> None:
@@ -38,10 +40,11 @@ class FailedHandshake:
         self._connected_at = now_seconds()
         failure = self._failure
         if failure is not None and not failure.was_connected:
-            self.clear()
+            self._failure = None
 
     def clear(self) -> None:
         """Record that a handshake has succeeded."""
+        self._succeeded_at = now_seconds()
         self._failure = None
 
     def explain(self, error: FencedLockError) -> None:

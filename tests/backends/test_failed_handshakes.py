@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._backends.failed_handshake import FailedHandshake
 from fencedlock._core.failures import is_timeout
+from fencedlock._platform.clock import now_seconds
 from tests.support.actors import Actor
 from tests.support.any_server import any_kind_of
 from tests.support.etcd_servers import EtcdServer
@@ -184,6 +186,14 @@ def test_a_failure_is_quoted_until_a_handshake_succeeds(
         eventually(works)
         assert QUOTE not in time_out()
         link.close()
+
+
+def test_a_handshake_that_fails_after_a_later_one_has_succeeded_is_not_quoted() -> None:
+    failed = FailedHandshake()
+    began_at = now_seconds() - 1
+    failed.clear()
+    failed.record(fencedlock.BackendUnavailableError("refused"), began_at)
+    assert failed.quoted_in("timed out") == "timed out"
 
 
 def test_a_timeout_quotes_a_login_that_etcd_has_refused(

@@ -113,7 +113,7 @@ class Server:
         try:
             connection = self._hosts.connect(was_reached=self._contact.is_made)
         except BackendError as error:
-            self._failed_handshake.record(error)
+            self._failed_handshake.record(error, began_at)
             raise
         self._failed_handshake.clear()
         greeted_at = connection.hello.asked_at
