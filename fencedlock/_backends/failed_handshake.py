@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from fencedlock._core.failures import is_timeout
+from fencedlock._core.failures import as_final, is_final, is_timeout
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import FencedLockError
 
@@ -14,6 +14,7 @@ class _Failure(NamedTuple):
     at: float
     message: str
     was_connected: bool
+    is_final: bool
 
 
 class FailedHandshake:
@@ -33,7 +34,8 @@ class FailedHandshake:
         if is_timeout(error):
             self.explain(error)
         elif began_at >= self._succeeded_at:  # Otherwise another handshake has overtaken this one.
-            self._failure = _Failure(now_seconds(), str(error), self._connected_at > began_at)
+            was_connected = self._connected_at > began_at
+            self._failure = _Failure(now_seconds(), str(error), was_connected, is_final(error))
 
     def connected(self) -> None:
         """Record that only the login is left. That disproves a failure of the lookup or of TLS."""
@@ -47,10 +49,17 @@ class FailedHandshake:
         self._succeeded_at = now_seconds()
         self._failure = None
 
-    def explain(self, error: FencedLockError) -> None:
-        """Quote the failure in a timeout. Other errors have a cause of their own."""
-        if is_timeout(error):
+    def explain(self, error: FencedLockError, recent_seconds: float = 0.0) -> None:
+        """Quote the failure in a timeout. Other errors have a cause of their own.
+
+        If the failure is final and this recent, so is the timeout. Otherwise a caller would retry a
+        wrong address for as long as each handshake outlasts its request.
+        """
+        failure = self._failure
+        if failure is not None and is_timeout(error):
             error.args = (self.quoted_in(str(error)),)
+            if failure.is_final and now_seconds() < failure.at + recent_seconds:
+                as_final(error)
 
     def quoted_in(self, message: str) -> str:
         """Return the message of a timeout, followed by the failure if there is one."""

@@ -406,7 +406,7 @@ class Connections:
         if meaning_of(error).meaning is Meaning.MOVED_AWAY:
             self.hang_up("the server became a replica")
         ours = self._connector.error_for(error)
-        self._connector.failed_handshake.explain(ours)
+        self._connector.failed_handshake.explain(ours, self._handshake_seconds)
         if isinstance(ours, BackendUnavailableError):
             self._callbacks.on_failure()
         return ours
