@@ -1,9 +1,10 @@
-"""The benchmarks do not need the libraries that they compare fencedlock with."""
+"""The benchmarks run, and do not need the libraries that they compare fencedlock with."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 
@@ -22,8 +23,17 @@ labels += [each.label for each in new_names.pairs_with(None)]
 print(labels)
 """
 
+SMALL_RUSH = """
+from tests.tools.benchmarks import rush
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks run only on Linux")
+for contestant in rush.Contestant("ours", rush.OURS, 60), rush.PEER:
+    result = rush.run("redis", contestant, seconds=0, customers=3)
+    print(rush.cells([result], [result])[0])
+"""
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks run only on Linux")
+
+
 def test_each_benchmark_names_a_missing_library_and_leaves_it_out() -> None:
     pytest.importorskip("psycopg", reason="psycopg is not installed")
     output = subprocess.check_output([sys.executable, "-c", SELECT_LOCKS], cwd=ROOT, text=True)
@@ -37,3 +47,11 @@ def test_each_benchmark_names_a_missing_library_and_leaves_it_out() -> None:
     assert compared.count("redis-py Lock") == 3
     assert "python-redis-lock" not in compared
     assert "pottery" not in compared
+
+
+def test_a_small_rush_serves_each_customer_with_both_locks() -> None:
+    for package in ("flask", "gevent", "gunicorn", "psycopg"):
+        if find_spec(package) is None:
+            pytest.skip(f"{package} is not installed")
+    output = subprocess.check_output([sys.executable, "-c", SMALL_RUSH], cwd=ROOT, text=True)
+    assert output.splitlines() == ["0 of 3", "0 of 3"]

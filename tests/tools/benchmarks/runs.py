@@ -17,13 +17,13 @@ from tests.support.servers import any_redis_server, find_redis_server
 from tests.tools.benchmarks.peers import MODULES
 
 
-def describe_run(command: list[str], families: Iterable[str]) -> str:
+def describe_run(command: list[str], families: Iterable[str], packages: Iterable[str] = ()) -> str:
     """Return the command that repeats this run, and the versions that it was made with."""
     facts = [f"Python {platform.python_version()}", f"{os.cpu_count()} CPUs", platform.system()]
-    for family in dict.fromkeys(each.removesuffix("-tls") for each in families):
-        output = subprocess.check_output([_program(family), "--version"], text=True)
+    for program in dict.fromkeys(_program(each.removesuffix("-tls")) for each in families):
+        output = subprocess.check_output([program, "--version"], text=True)
         facts.append(output.splitlines()[0])
-    for package in ("redis", "hiredis", "grpcio", "psycopg", *MODULES):
+    for package in ("redis", "hiredis", "grpcio", "psycopg", *MODULES, *packages):
         with suppress(PackageNotFoundError):
             facts.append(f"{package} {version(package)}")
     return f"``{shlex.join(command)}``\n\n{'; '.join(facts)}\n"

@@ -18,7 +18,14 @@ import trustme
 from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.postgresql_programs import run
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
-from tests.support.servers import RedisServer, any_redis_server, find_redis_server
+from tests.support.servers import (
+    ClusterServer,
+    QuorumServer,
+    RedisServer,
+    SentinelServer,
+    any_redis_server,
+    find_redis_server,
+)
 
 _DEFAULT_SETTINGS = {
     "fsync": "on",
@@ -27,6 +34,8 @@ _DEFAULT_SETTINGS = {
     "wal_keep_size": "0",
 }
 """PostgreSQL's defaults for the settings that the servers of the tests change."""
+
+_REDIS_GROUPS = {"sentinel": SentinelServer, "cluster": ClusterServer, "quorum": QuorumServer}
 
 DatabaseServer = PostgreSQLLockServer | PgBouncerServer
 
@@ -38,7 +47,8 @@ def new_server(family: str, **settings: str) -> Iterator[Any]:
         if family == "etcd":
             server: Any = EtcdServer(Path(folder), any_etcd(), **settings)
         else:
-            server = RedisServer(Path(folder), find_redis_server(any_redis_server()), **settings)
+            make = _REDIS_GROUPS.get(family, RedisServer)
+            server = make(Path(folder), find_redis_server(any_redis_server()), **settings)
         try:
             yield server.start()
         finally:
