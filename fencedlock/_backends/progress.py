@@ -17,6 +17,7 @@ class Progress:
 
     def __init__(self) -> None:
         self.responded_at: float = 0.0
+        self._connected_at = -1.0
         self.round_trip_seconds: float | None = None
         """The fastest round trip of a handshake, if the backend reports them."""
 
@@ -28,6 +29,13 @@ class Progress:
         """Assume that the server responds for this long, because the steps can't be observed."""
         if seconds >= SLOW_HANDSHAKE_SECONDS:
             self.responded_at = now_seconds() + seconds
+
+    def connected(self, began_at: float) -> None:
+        """Record an open socket. It counts once, as a frozen server's kernel accepts it too."""
+        is_slow = now_seconds() - began_at >= SLOW_HANDSHAKE_SECONDS
+        if is_slow and self.responded_at != self._connected_at:
+            self.responded()
+            self._connected_at = self.responded_at
 
     def handshake_replied(self, began_at: float, asked_at: float) -> None:
         """Record a reply in a handshake, given when the handshake and the request began."""

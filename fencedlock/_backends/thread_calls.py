@@ -27,7 +27,8 @@ from fencedlock._core.failures import (
     timed_out,
 )
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
-from fencedlock._core.retries import GRACE_SECONDS, MIN_REQUEST_SECONDS, STALL_SECONDS
+from fencedlock._core.retries import Patience, seconds_until
+from fencedlock._core.stalls import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.threads import service_executor
 from fencedlock.errors import BackendUnavailableError
@@ -229,14 +230,15 @@ class ThreadCalls:
         def send_in_time() -> _T:
             lane.raise_if_unresponsive(asked_at)
             sent_at = now_seconds()
-            seconds = min(timeout_seconds, max(claim.give_up_at - sent_at, MIN_REQUEST_SECONDS))
+            seconds = seconds_until(claim.give_up_at, sent_at, timeout_seconds)
             try:
                 return send(seconds)
             except BackendUnavailableError as error:
                 record_deadline(error, sent_at + seconds)
                 responded_at = self._backend.responded_at(self._backend.server_of(claim.bound))
                 is_only_slow = responded_at > (sent_at + now_seconds()) / 2
-                if not (is_final(error) or is_only_slow):  # The other tasks would pause and retry.
+                # Otherwise the other tasks would pause and retry, although there is no outage.
+                if not (is_final(error) or is_only_slow or claim.closed):
                     lane.record_failure(error)
                 raise
 
@@ -246,13 +248,12 @@ class ThreadCalls:
         response: asyncio.Future[_T] = asyncio.wrap_future(request)
         try:
             if claim.give_up_at != math.inf:
-                seconds = max(claim.give_up_at - asked_at, MIN_REQUEST_SECONDS)
-                await asyncio.wait((response,), timeout=seconds)
-                if lane.responded_at >= asked_at and not response.done():
-                    seconds = claim.give_up_at + GRACE_SECONDS - now_seconds()
+                seconds = seconds_until(claim.give_up_at, asked_at, math.inf)
+                patience = Patience(seconds, lambda: lane.responded_at, claim)
+                while not response.done() and (seconds := patience.next_sleep()):
                     await asyncio.wait((response,), timeout=seconds)
                 if request.cancel():  # Other callers still occupy every thread.
-                    raise lane.not_sent(claim.give_up_at)
+                    raise lane.not_sent(patience.until)
             return await response
         finally:
             if not response.get_loop().is_closed():  # The task may be getting garbage-collected.

@@ -1,10 +1,25 @@
-"""How long a waiting caller gives the server, and when it retries a request. No I/O."""
+"""How long a call waits for the server, and when it repeats a request. No I/O.
+
+This is the rule for all servers, threads and tasks. Decision 42 has the reasons.
+
+1. A request gets the time that its caller has left, but at least :data:`MIN_REQUEST_SECONDS`.
+2. Only the server's silence uses up that time. While the server responds to the client, a queued
+   request stays in its queue (:class:`Patience`), and a request that has timed out is repeated
+   (:class:`Retries`).
+3. That ends :data:`GRACE_SECONDS` after the caller's timeout, so that callers do not pile up behind
+   a slow server. In a busy process it ends ``outage_timeout`` after it (:class:`TimeRule`).
+"""
 
 from __future__ import annotations
 
+import math
 import random
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
 
-from fencedlock._core.failures import began_at
+from fencedlock._core.failures import began_at, is_final
+from fencedlock._core.stalls import TURNS_PER_REQUEST, Attempt, Stalls
+from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError
 
 FIRST_PAUSE_SECONDS = 0.02
@@ -22,13 +37,10 @@ an unreachable server.
 """
 
 GRACE_SECONDS = 0.75
-"""How long after its caller's timeout a request may still start, if the server is only slow.
+"""How long after its caller's timeout a request may start in a process with CPU to spare."""
 
-This also ends a wait for a connection or a thread behind the client's other callers.
-"""
-
-STALL_SECONDS = 1.0
-"""A thread or task that runs this much too late has stalled. See ``_runtime/stalls.py``."""
+TURN_SECONDS = 0.001
+"""The sleep with which a caller gives the other threads, tasks or greenlets one turn."""
 
 SHORT_SECONDS = 0.25
 """A caller with less time left than this has as good as none.
@@ -37,35 +49,174 @@ The error of a request that starts so late is not reported: the error before it 
 """
 
 
-class Retries:
-    """The requests of one claim that have got no response, in a row. Only the claimant uses it.
+def seconds_until(give_up_at: float, now: float, most_seconds: float) -> float:
+    """Return the timeout of a request that starts now, for a caller that gives up at this time."""
+    return min(max(give_up_at - now, MIN_REQUEST_SECONDS), most_seconds)
 
-    Args:
-        deadline: When the caller stops waiting. May be infinite.
-        outage_timeout: How many seconds the requests may fail before the caller gives up.
-    """
 
-    def __init__(self, deadline: float, outage_timeout: float) -> None:
-        self.give_up_at: float = deadline
-        """The caller's deadline or the end of the outage timeout, whichever comes first."""
-        self.retry_at: float = 0.0
-        self._outage_timeout = outage_timeout
-        self._failures = 0
-        self._error: BackendUnavailableError | None = None
+class TimeRule(NamedTuple):
+    """The limits of one client."""
 
-    def failed(self, error: BackendUnavailableError, now: float) -> None:
-        """Record that a request got no response, and plan the next one."""
-        self.give_up_at = min(self.give_up_at, (began_at(error) or now) + self._outage_timeout)
-        had_time = self.give_up_at - self.retry_at >= SHORT_SECONDS
-        if self._error is None or had_time:
-            self._error = error
-        self._failures += 1
-        self.retry_at = min(self.give_up_at, now + pause_seconds(self._failures))
+    stalls: Stalls
+    outage_timeout: float
+
+    def latest_start(self, deadline: float) -> float:
+        """Return until when a request may start, as things are now, given its caller's deadline."""
+        busy_seconds = self.outage_timeout if self.stalls.is_busy() else 0.0
+        return deadline + max(GRACE_SECONDS, busy_seconds)
+
+
+class Caller(Protocol):
+    """What :class:`Patience` needs to know about a claim."""
 
     @property
-    def are_exhausted(self) -> bool:
-        """True if there is no time for the planned request."""
-        return self.retry_at >= self.give_up_at
+    def closed(self) -> bool: ...
+
+    @property
+    def give_up_at(self) -> float: ...
+
+    @property
+    def time_rule(self) -> TimeRule | None: ...
+
+
+class Patience:
+    """The timeout of a request that waits behind the other requests of its client.
+
+    Each response to the client starts the timeout again. A busy process may not have read a
+    response yet, so the silence is believed only after as many further turns as a request needs.
+    In an idle process, these take about 10 ms.
+
+    Only the waiting thread or task changes the fields.
+
+    Args:
+        seconds: For how long the server may be silent.
+        responded_at: Returns the local time of the server's latest response to the client.
+        claim: Whose request it is. The wait ends by its time rule, or when it is closed.
+        start_by: Without a claim, when the wait ends although the server responds.
+    """
+
+    def __init__(
+        self,
+        seconds: float,
+        responded_at: Callable[[], float],
+        claim: Caller | None,
+        start_by: float = 0.0,
+    ) -> None:
+        self._seconds = seconds
+        self._responded_at = responded_at
+        self._claim = claim
+        self._rule = None if claim is None else claim.time_rule
+        self._give_up_at = start_by if claim is None else claim.give_up_at
+        self._turns = 0
+        self._wakes_at = math.inf
+        self.until: float = now_seconds() + seconds
+        """The deadline, as of the latest call of :meth:`next_sleep`."""
+
+    def _latest_start(self) -> float:
+        return self._rule.latest_start(self._give_up_at) if self._rule else self._give_up_at
+
+    def deadline(self) -> float:
+        """Return when the wait ends, unless the server responds again."""
+        silent_at = self._responded_at() + self._seconds
+        if silent_at <= self.until:  # This saves measuring the load.
+            return self.until
+        return max(self.until, min(silent_at, self._latest_start()))
+
+    def next_sleep(self, most_seconds: float = math.inf) -> float:
+        """Return how long to sleep before the next call, or 0 if the wait is over."""
+        now = now_seconds()
+        if self._claim is not None and self._claim.closed:
+            self.until = now
+            return 0.0
+        if self._rule is not None:
+            self._rule.stalls.caller_woke(self._wakes_at, now)
+        if (until := self.deadline()) > self.until:
+            self.until = until
+            self._turns = 0
+        if now >= self.until:
+            self._turns += 1
+            if self._turns > TURNS_PER_REQUEST or now >= self._latest_start():
+                return 0.0
+        seconds = max(TURN_SECONDS, min(self.until - now, most_seconds))
+        self._wakes_at = now + seconds
+        return seconds
+
+
+class Retries:
+    """The requests of one call that have got no response, in a row. Only the caller uses it.
+
+    Args:
+        rule: The limits of the client.
+        deadline: When the caller stops waiting. May be infinite.
+        asked_at: When the first request began.
+        usual_seconds: The longest timeout of a request.
+    """
+
+    def __init__(
+        self, rule: TimeRule, deadline: float, asked_at: float, usual_seconds: float
+    ) -> None:
+        self._rule = rule
+        self._deadline = deadline
+        self._asked_at = asked_at
+        self._usual_seconds = usual_seconds
+        self._least_seconds = 0.0
+        """The time for a repeat. It doubles with each failure that is excused."""
+        self._has_doubted_silence = False
+        """True after the one repeat for a response that a stall may have kept from being read."""
+        self._down_since = math.inf
+        self.failures: int = 0
+        """How many failures have had no excuse."""
+        self._error: BackendUnavailableError | None = None
+        self.retry_at: float = 0.0
+        self.are_exhausted: bool = False
+        """True if there is no time for another request."""
+
+    def excuse(self, error: BackendUnavailableError, attempt: Attempt, responded_at: float) -> bool:
+        """Return True if a failure says nothing about the server, and plan a repeat at once."""
+        if is_final(error):
+            return False
+        stalls = self._rule.stalls
+        has_waited = attempt.ended_at - attempt.asked_at >= attempt.timeout_seconds / 2
+        has_stalled = stalls.has_hit(error, attempt) or (has_waited and stalls.is_busy())
+        # The margin covers a wait in a queue, which ends exactly one timeout after a response.
+        silent_seconds = min(attempt.due_at(error), attempt.ended_at) - responded_at + TURN_SECONDS
+        is_only_slow = has_waited and silent_seconds < attempt.timeout_seconds
+        if not (is_only_slow and self._has_time(attempt)):
+            if not has_stalled or self._has_doubted_silence or self.failures:
+                return False
+            self._has_doubted_silence = True
+            self._deadline = max(self._deadline, attempt.ended_at)
+        self._least_seconds = 2 * max(self._least_seconds, MIN_REQUEST_SECONDS)
+        return True
+
+    def _has_time(self, attempt: Attempt) -> bool:
+        """Return True if a request to a server that is only slow may be repeated."""
+        rule = self._rule
+        if rule.stalls.is_busy() and attempt.ended_at < rule.latest_start(self._asked_at):
+            return True
+        was_cut_short = attempt.timeout_seconds < self._usual_seconds and not self.failures
+        return was_cut_short and attempt.ended_at < self._deadline + GRACE_SECONDS
+
+    def failed(self, error: BackendUnavailableError, now: float) -> None:
+        """Record a failure that has no excuse, and plan the next request."""
+        self._down_since = min(self._down_since, began_at(error) or now)
+        give_up_at = self._give_up_at(now)
+        had_time = give_up_at - self.retry_at >= SHORT_SECONDS
+        if self._error is None or had_time:
+            self._error = error
+        self.failures += 1
+        self._least_seconds = 0.0
+        self.retry_at = min(give_up_at, now + pause_seconds(self.failures))
+        self.are_exhausted = self.retry_at >= give_up_at
+
+    def _give_up_at(self, now: float) -> float:
+        """Return the caller's deadline or the end of the outage timeout, whichever comes first."""
+        return min(self._deadline, min(self._down_since, now) + self._rule.outage_timeout)
+
+    def next_seconds(self, now: float) -> float:
+        """Return the timeout of the next request."""
+        repeat_until = min(now + self._least_seconds, self._rule.latest_start(self._deadline))
+        return seconds_until(max(self._give_up_at(now), repeat_until), now, self._usual_seconds)
 
     def take_error(self) -> BackendUnavailableError:
         """Return the error to report, and forget it, because its traceback leads back here."""

@@ -82,7 +82,8 @@ def call_within(sock: socket.socket, call: Callable[[], _T], timeout_seconds: fl
                 raise
             return []
 
-    results = wait_in_slices(attempt, timeout_seconds)
+    # After a long round, gevent may run a timer before it looks at the sockets.
+    results = wait_in_slices(attempt, timeout_seconds) or attempt(0.0)
     if not results:
         raise TimeoutError("timed out")
     return results[0]

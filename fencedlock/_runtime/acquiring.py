@@ -26,23 +26,18 @@ from fencedlock._core.failures import (
 )
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
-from fencedlock._core.retries import (
-    GRACE_SECONDS,
-    MIN_REQUEST_SECONDS,
-    SHORT_SECONDS,
-    SLOW_SECONDS,
-    Retries,
-)
+from fencedlock._core.retries import SLOW_SECONDS, Retries, seconds_until
 from fencedlock._core.shared_locks import READ, PermitRequest
+from fencedlock._core.stalls import Attempt
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import enclosing
+from fencedlock._runtime.cancellation import Cancellation
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.local_queues import LocalQueue, inherited_grant
 from fencedlock._runtime.loss import report_owner_ended
 from fencedlock._runtime.owners import TaskOwner, current_owner, new_claim_id
 from fencedlock._runtime.reporting import log_long_wait
-from fencedlock._runtime.stalls import Attempt
 from fencedlock._runtime.takeover import check_delay_seconds, holder_has_ended, take_over
 from fencedlock.errors import (
     AcquireCancelledError,
@@ -68,9 +63,6 @@ LISTENING_SECONDS = 1.0
 After that it goes on without notifications, and polls the server more often.
 """
 
-AFTER_STALL_SECONDS = 2.0
-"""The time for the repeat of a request whose caller stood still. It may need a new connection."""
-
 POLL_SECONDS_PER_CLAIM = 0.01
 """Keeps the polls with which a client's waiters look for an outage below 100 per second."""
 
@@ -95,6 +87,8 @@ class Acquisition(ABC):
     """The prefix of the ids of a task's claims. A thread uses the id of its client."""
     loop: weakref.ref[AbstractEventLoop] | None = None
     """The event loop of a task."""
+    cancel: Cancellation | None = None
+    """What may cancel the acquisition of a thread."""
     is_nested: bool = False
     """True for a handler or finalizer that is known to have interrupted one of our calls."""
     _previous: Claim | None = None
@@ -168,15 +162,16 @@ class Acquisition(ABC):
             self._began_at,
             self.loop,
             self._detached,
+            self.state.time_rule,
         )
 
     async def _get_grant(self, claim: Claim) -> Grant | None:
         """Wait inside the process if necessary, and then at the server. None if the claim ends."""
         state = self.state
-        # A thread that closes the client sets the flag and then looks for claims. This code works
-        # in the opposite order, so one of the two always sees the other.
+        # A thread that cancels, or closes the client, sets a flag and then looks for claims. This
+        # code works in the opposite order, so one of the two always sees the other.
         state.register(claim)
-        if state.closed:
+        if state.closed or self.cancel is not None:
             self.raise_if_ended()
 
         if self.record.permit_request is not None:
@@ -292,80 +287,52 @@ class Acquisition(ABC):
                 seconds = min(self._deadline - now_seconds(), SLOW_SECONDS)
                 await self.sleep(claim, seconds, at_server=False)
 
-    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:  # noqa: C901, PLR0912, PLR0915
+    async def _request(self, claim: Claim, join: bool) -> ClaimResponse:
         """Request the lock until the server responds. With ``join``, join its queue if it is busy.
 
-        A request gets the time that is left until the caller gives up, which is at its timeout or
-        at the end of the outage timeout. It gets at least ``MIN_REQUEST_SECONDS``, and at most the
-        usual timeout of a request. A request that fails is repeated while there is time left. If
-        the time runs out on a server that is only slow, the outage timeout starts again with 1 s,
-        then 2 s and so on, but no request starts later than ``GRACE_SECONDS`` after the caller's
-        timeout. See decision 42.
-
-        If the caller stood still during a request, the failure says nothing about the server. The
-        first time, the request is repeated, and the server gets at least ``AFTER_STALL_SECONDS``.
+        ``_core/retries.py`` has the rule for the time of each request, and for repeating it.
 
         Raises:
-            BackendUnavailableError: The server has not responded in that time.
+            BackendUnavailableError: The server has not responded in time.
         """
         state = self.state
         retries: Retries | None = None
-        outage_seconds = state.outage_timeout
-        restarts = 0
-        has_stalled = False
-        deadline = claim.give_up_at
+        usual_seconds = self.record.request_seconds
         asked_at = now_seconds()
-        give_up_at = min(deadline, asked_at + outage_seconds)
+        give_up_at = min(claim.give_up_at, asked_at + state.outage_timeout)
         if claim.queue is not None:  # The part of an outage that it has spent in there counts too.
-            give_up_at = min(give_up_at, claim.queue.give_up_at(claim, outage_seconds))
+            give_up_at = min(give_up_at, claim.queue.give_up_at(claim, state.outage_timeout))
+        seconds = seconds_until(give_up_at, asked_at, usual_seconds)
         while True:
-            until = max(give_up_at, asked_at + MIN_REQUEST_SECONDS)
-            seconds = min(until - asked_at, self.record.request_seconds)
-            allowed_seconds = seconds  # Subscribing may use up a part of it.
             existed_before = claim.may_exist
             try:
-                if join and not self.is_listening():
-                    seconds = await self._listen(claim, seconds)
+                must_listen = join and not self.is_listening()
+                seconds_left = await self._listen(claim, seconds) if must_listen else seconds
                 claim.sending(asked_at)
                 # Whoever closes the claim reads may_exist afterwards, so one of us sees the other.
                 if claim.closed:
                     claim.not_sent(existed_before=existed_before)
                     return Gone()
-                response = await self.send(claim, join, seconds)
+                response = await self.send(claim, join, seconds_left)
             except (BackendError, ConfigurationError) as error:
                 self._raise_if_forked(claim)
                 if not was_sent(error):
                     claim.not_sent(existed_before=existed_before)
-                attempt = Attempt(asked_at, allowed_seconds, now_seconds())
-                may_retry = isinstance(error, BackendUnavailableError) and not is_final(error)
-                is_first_failure = may_retry and retries is None
-                if is_first_failure and not has_stalled and state.stalls.has_hit(error, attempt):
-                    has_stalled = True
-                    seconds_left = give_up_at - attempt.ended_at if claim.blocking else 0.0
-                    outage_seconds = max(seconds_left, AFTER_STALL_SECONDS)
-                    give_up_at = attempt.ended_at + outage_seconds
-                    deadline = max(deadline, give_up_at)
-                elif is_first_failure and self._was_only_slow(claim, attempt, until, deadline):
-                    restarts += 1
-                    outage_seconds = MIN_REQUEST_SECONDS * 2**restarts
-                    give_up_at = min(deadline, attempt.ended_at + outage_seconds)
-                else:
-                    _record_failure(state, claim, error, attempt)
-                    if not isinstance(error, BackendUnavailableError) or not may_retry:
-                        raise
-                    retries = retries or Retries(deadline, outage_seconds)
-                    retries.failed(error, now_seconds())
-                    give_up_at = retries.give_up_at
+                attempt = Attempt(asked_at, seconds, now_seconds())
+                retries = retries or Retries(
+                    state.time_rule, claim.give_up_at, asked_at, usual_seconds
+                )
+                if not _plan_retry(state, claim, retries, error, attempt):
+                    raise
             else:
                 if claim.queue or claim.shared or state.outage.since:
                     _record_response(state, claim, response)
                 return response
-            self.raise_if_ended()
-            if retries is not None:
-                await self._pause_before_retry(claim, retries)
+            await self._pause_before_retry(claim, retries)
             if claim.grant is not None or claim.closed:
                 return claim.grant or Gone()
             asked_at = now_seconds()
+            seconds = retries.next_seconds(asked_at)
 
     async def _listen(self, claim: Claim, request_seconds: float) -> float:
         """Subscribe to notifications. Return how much of the request's timeout is left."""
@@ -376,31 +343,18 @@ class Acquisition(ABC):
 
     async def _pause_before_retry(self, claim: Claim, retries: Retries) -> None:
         """Sleep until the next retry, or raise the error if there is no time for one."""
+        self.raise_if_ended()
         while claim.blocking and claim.grant is None and not claim.closed:
             seconds = retries.retry_at - now_seconds()
             if seconds <= 0:
                 break
             self._begin_waiting(claim)
             await self.sleep(claim, seconds, at_server=False)
-        is_over = retries.are_exhausted or not claim.blocking
+        is_over = retries.are_exhausted or (retries.failures > 0 and not claim.blocking)
         if is_over and claim.grant is None and not claim.closed:
             raise retries.take_error()
 
     # --- decisions of the loop
-
-    def _was_only_slow(self, claim: Claim, attempt: Attempt, until: float, deadline: float) -> bool:
-        """Return True if a request has run out of time on a server that is responding.
-
-        That does not show an outage. A handshake, a pause of this process or the callers ahead of
-        this one may have used up the time.
-        """
-        asked_at = attempt.asked_at
-        now = attempt.ended_at
-        if not until - SHORT_SECONDS <= now < deadline + GRACE_SECONDS:
-            return False
-        if until - asked_at >= self.record.request_seconds and now < deadline:
-            return False  # A longer outage timeout would not give the next request more time.
-        return self.state.has_responded_since(claim.bound, asked_at)
 
     def _outage_poll_at(self) -> float:
         """Return when a waiter polls the server, if keepalives would reveal an outage too late."""
@@ -546,6 +500,20 @@ def _record_response(state: ClientState, claim: Claim, response: ClaimResponse) 
         state.warn_of_two_limits(claim)
     if state.outage.since:
         state.outage.answered(response, state.backend.server_of(claim.bound))
+
+
+def _plan_retry(
+    state: ClientState, claim: Claim, retries: Retries, error: FencedLockError, attempt: Attempt
+) -> bool:
+    """Record that a request has failed. Return False if no retry can succeed."""
+    if not isinstance(error, BackendUnavailableError) or is_final(error):
+        _record_failure(state, claim, error, attempt)
+        return False
+    # A claim that is closed leaves the queue for a connection, which shows no outage.
+    if not (claim.closed or retries.excuse(error, attempt, state.responded_at(claim.bound))):
+        _record_failure(state, claim, error, attempt)
+        retries.failed(error, now_seconds())
+    return True
 
 
 def _record_failure(

@@ -12,9 +12,9 @@ class Cancellation:
     Pass the object as the ``cancel`` argument of any number of calls. After :meth:`cancel`, those
     calls raise :class:`AcquireCancelledError`. A ``Cancellation`` cannot be reset.
 
-    A waiting call normally stops at once. However, a network request cannot be interrupted. If the
-    call is waiting for a server that does not respond, the call stops only when the request times
-    out.
+    A call that waits for the lock or for a free connection stops at once. However, network I/O
+    cannot be interrupted. If the call is waiting for a server that does not respond, it stops only
+    when the request times out.
 
     Example:
         >>> import threading
@@ -33,7 +33,7 @@ class Cancellation:
 
     def __init__(self) -> None:
         # Interrupts: reentrant. There is no mutex.
-        self._wakeups: set[Waker] = set()
+        self._subscribers: dict[Waker, None] = {}
         self._cancelled = False
 
     @property
@@ -47,8 +47,8 @@ class Cancellation:
         You can call this method from any thread and from a signal handler.
         """
         self._cancelled = True
-        for wakeup in self._wakeups.copy():
-            wakeup.wake()
+        for subscriber in self._subscribers.copy():
+            subscriber.wake()
 
 
 # These are functions so that users do not see them among the methods of the public class.
@@ -60,11 +60,6 @@ def raise_if_cancelled(cancellation: Cancellation, name: str) -> None:
         raise AcquireCancelledError(f"the acquisition of lock {name!r} was cancelled", lock=name)
 
 
-def subscribe(cancellation: Cancellation, wakeup: Waker) -> None:
-    """Have ``cancel()`` wake a waiter. The waiter checks ``cancelled`` after this call."""
-    cancellation._wakeups.add(wakeup)  # noqa: SLF001 - the class is in this module
-
-
-def unsubscribe(cancellation: Cancellation, wakeup: Waker) -> None:
-    """Undo :func:`subscribe`."""
-    cancellation._wakeups.discard(wakeup)  # noqa: SLF001 - the class is in this module
+def subscribers_of(cancellation: Cancellation) -> dict[Waker, None]:
+    """Return what ``cancel()`` wakes. A waiter adds itself, and then checks ``cancelled``."""
+    return cancellation._subscribers  # noqa: SLF001 - the class is in this module

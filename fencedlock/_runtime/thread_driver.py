@@ -23,12 +23,7 @@ from fencedlock._platform.waits import is_main_thread
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
 from fencedlock._runtime.callbacks import is_callback_thread
-from fencedlock._runtime.cancellation import (
-    Cancellation,
-    raise_if_cancelled,
-    subscribe,
-    unsubscribe,
-)
+from fencedlock._runtime.cancellation import Cancellation, raise_if_cancelled, subscribers_of
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_deadlocked
 from fencedlock._runtime.handle_record import HandleRecord
@@ -92,12 +87,14 @@ def acquire(  # noqa: C901 - the checks are inlined, because every acquisition r
     if interrupted is not None:
         _end_interrupted(state, interrupted)
     acquisition = ThreadAcquisition(record, owner, timeout_seconds, detached)
-    if cancel is not None:
-        acquisition.cancel = cancel
     if in_progress:
         acquisition.is_nested = True
+    subscribers = None if cancel is None else subscribers_of(cancel)
     try:
         in_progress[name] = acquisition
+        if subscribers is not None:
+            acquisition.cancel = cancel
+            subscribers[acquisition] = None
         acquisition.run().send(None)
     except StopIteration as end:
         is_acquired: bool = end.value
@@ -107,15 +104,23 @@ def acquire(  # noqa: C901 - the checks are inlined, because every acquisition r
             in_progress[name] = interrupted
         elif name in in_progress:
             del in_progress[name]
+        if subscribers and acquisition in subscribers:  # Interrupts: no call.
+            del subscribers[acquisition]
     raise AssertionError("the driver for threads never suspends")
 
 
 class ThreadAcquisition(Acquisition):
     """The driver for threads. Its coroutines block, and never suspend."""
 
-    cancel: Cancellation | None = None
     _has_slept = False
     _wakeup: Wakeup
+
+    def wake(self) -> None:
+        """End the wait for the lock or for a connection, because the caller has been cancelled."""
+        claim = self.claim
+        if claim is not None and not claim.has_entered:
+            claim.close()
+            claim.wake()
 
     def raise_if_ended(self) -> None:
         state = self.state
@@ -159,18 +164,12 @@ class ThreadAcquisition(Acquisition):
         if self.is_nested and at_server:
             seconds = min(seconds, HANDLER_POLL_SECONDS)
             claim.request_poll()
-        try:
-            if self.cancel is not None:
-                subscribe(self.cancel, wakeup)
-            self.raise_if_ended()
-            if self._has_slept:
-                wait_without_mutexes(partial(wakeup.wait, seconds))
-            else:
-                self._has_slept = True
-                wakeup.wait(min(seconds, FIRST_SLEEP_SECONDS))
-        finally:
-            if self.cancel is not None:
-                unsubscribe(self.cancel, wakeup)
+        self.raise_if_ended()
+        if self._has_slept:
+            wait_without_mutexes(partial(wakeup.wait, seconds))
+        else:
+            self._has_slept = True
+            wakeup.wait(min(seconds, FIRST_SLEEP_SECONDS))
         self.raise_if_ended()
 
     def _plan_keepalives(self, claim: Claim) -> None:

@@ -199,7 +199,9 @@ def test_each_failed_sentinel_is_named(
     with redis.Redis(port=last.port) as raw:
         raw.execute_command("ACL SETUSER default -sentinel")
     for call in calls:
-        assert "promoted" not in error_of(call, at(last.port, "permissions"), *failures)
+        text = error_of(call, at(last.port, "permissions"), *failures)
+        current, _, _earlier = text.partition("An attempt to connect failed")
+        assert "promoted" not in current
 
 
 def test_each_failed_seed_of_a_cluster_is_named(

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 
 import pytest
 
+from tests.support.any_server import for_release
 from tests.support.programs import ROOT
 
 # A process of its own, because importing the benchmarks changes the levels of loggers.
@@ -31,6 +32,14 @@ for contestant in rush.Contestant("ours", rush.OURS, 60), rush.PEER:
     print(rush.cells([result], [result])[0])
 """
 
+FULL_RUSH = """
+import sys
+from tests.tools.benchmarks import rush
+
+result = rush.run(sys.argv[1], rush.Contestant("ours", rush.OURS, 0.2), seconds=1)
+print({outcome.failure for outcome in result.outcomes})
+"""
+
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks run only on Linux")
 
 
@@ -49,9 +58,23 @@ def test_each_benchmark_names_a_missing_library_and_leaves_it_out() -> None:
     assert "pottery" not in compared
 
 
-def test_a_small_rush_serves_each_customer_with_both_locks() -> None:
+@pytest.fixture
+def _web_server() -> None:
     for package in ("flask", "gevent", "gunicorn", "psycopg"):
         if find_spec(package) is None:
             pytest.skip(f"{package} is not installed")
+
+
+@pytest.mark.usefixtures("_web_server")
+def test_a_small_rush_serves_each_customer_with_both_locks() -> None:
     output = subprocess.check_output([sys.executable, "-c", SMALL_RUSH], cwd=ROOT, text=True)
     assert output.splitlines() == ["0 of 3", "0 of 3"]
+
+
+@pytest.mark.usefixtures("_web_server")
+@pytest.mark.parametrize(
+    "family", ["redis", *for_release("postgresql", "etcd", "sentinel", "cluster", "quorum")]
+)
+def test_no_request_of_a_full_rush_fails(family: str) -> None:
+    command = [sys.executable, "-c", FULL_RUSH, family]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).strip() == "{None}"

@@ -19,7 +19,7 @@ from fencedlock._platform import interrupts
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.wakeup import Wakeup
-from fencedlock._runtime.cancellation import Cancellation, subscribe
+from fencedlock._runtime.cancellation import Cancellation, subscribers_of
 from fencedlock._runtime.scheduler import Scheduler
 
 
@@ -74,7 +74,7 @@ class Waiter:
         self.looked = False
 
     def wait(self) -> None:
-        subscribe(self.cancellation, self.wakeup)
+        subscribers_of(self.cancellation)[self.wakeup] = None
         self.looked = self.cancellation.cancelled
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
+from contextlib import suppress
+from functools import partial
 
 import pytest
 
 import fencedlock
 from tests.runtime import helpers
-from tests.support.fixture_types import NewContender
+from tests.support.fixture_types import Connect, NewContender
+from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
@@ -44,3 +48,19 @@ def test_cancel_ends_a_blocking_acquire_immediately(
     assert lock.acquire(cancel=fencedlock.Cancellation()) is True
     lock.release()
     assert server.leftovers(name) == set()
+
+
+def test_an_interrupted_acquire_that_can_be_cancelled_leaves_no_hold(
+    connect: Connect, name: str
+) -> None:
+    lock = fencedlock.Lock(name, client=connect("memory://"))
+    acquire = partial(lock.acquire, cancel=fencedlock.Cancellation())
+    for number in itertools.count(1):
+        at_place = Interrupt(number, TimeLimit)
+        with suppress(TimeLimit):
+            at_place.run(acquire)
+        if not at_place.came:
+            break
+        assert lock._handle.hold() is None, at_place.where
+        eventually(lambda: not lock.locked())
+    lock.release()

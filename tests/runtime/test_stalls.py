@@ -17,9 +17,16 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock import AcquireTimeoutError, BackendUnavailableError
 from fencedlock._core.failures import has_reason, record_deadline, timed_out
-from fencedlock._core.retries import STALL_SECONDS
+from fencedlock._core.stalls import (
+    SAMPLE_SECONDS,
+    STALL_SECONDS,
+    Attempt,
+    Load,
+    Pause,
+    Server,
+    Stalls,
+)
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.stalls import Attempt, Load, Pause, Server, Stalls
 from tests.runtime.stalling_process import TIMEOUT_SECONDS
 from tests.support.any_server import any_kind_of, for_release
 from tests.support.programs import Program
@@ -149,12 +156,25 @@ class TestExplanation:
         record_deadline(error, 9)
         assert not Stalls().has_hit(error, attempt)
 
-    def test_it_takes_more_than_one_late_heartbeat_to_show_an_overload(self) -> None:
+    def test_it_takes_late_wake_ups_at_two_times_to_show_an_overload(self) -> None:
         stalls = Stalls()
-        for is_overloaded in (False, True):
-            stalls.heartbeat_sleeps(-0.1)
-            stalls.heartbeat_woke()
-            assert (stalls.load().lag_seconds >= 0.1) is is_overloaded
+        now = now_seconds()
+        for woke_at, is_overloaded in [(now - 1, False), (now - 0.99, False), (now, True)]:
+            stalls.caller_woke(woke_at - 0.1, woke_at)
+            assert stalls.load().is_full is is_overloaded
+
+    def test_callers_that_delay_each_other_show_no_overload(self) -> None:
+        stalls = Stalls()
+        due_at = now_seconds() - 1
+        for number in range(1000):
+            stalls.caller_woke(due_at, due_at + number / 1000)
+        assert not stalls.is_busy()
+
+    def test_an_old_lag_shows_no_overload(self) -> None:
+        stalls = Stalls()
+        for age_seconds in (62, 61, 60):
+            stalls.caller_woke(now_seconds() - age_seconds - 0.1, now_seconds() - age_seconds)
+        assert not stalls.is_busy()
 
     def test_the_load_is_the_share_of_the_time_that_the_process_has_computed(self) -> None:
         began_at = now_seconds()
@@ -163,5 +183,5 @@ class TestExplanation:
         while time.process_time() < cpu_seconds + 0.2:
             pass
         cores = stalls.load().cores
-        assert 0.19 / max(1, now_seconds() - began_at) <= cores
-        assert cores <= time.process_time() - cpu_seconds + 0.1
+        assert 0.19 / max(SAMPLE_SECONDS, now_seconds() - began_at) <= cores
+        assert cores <= (time.process_time() - cpu_seconds + 0.1) / SAMPLE_SECONDS

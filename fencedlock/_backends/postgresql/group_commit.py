@@ -43,7 +43,8 @@ class Group:
         """Take the operations that can go with the carrier's. Return the SQL to append to it."""
         rides = []
         for rider, operation in _candidates(self._carrier, pool):
-            until = pool.deadline_in_queue(rider)
+            patience = rider.patience
+            until = 0.0 if patience is None else patience.deadline()
             if until - now_seconds() < connection.patience_seconds / 2:
                 continue  # The rider would probably give up before the reply arrives.
             # The statement is made before the rider is taken. A rider that gives up afterwards then

@@ -131,7 +131,7 @@ class PostgreSQLLock:
         statement = partial(self._acquire_sql, claim, _mode_of(claim, join))
         request = Operation(self.key, statement, may_notify=False)
         try:
-            reply = self._server.ask(request, timeout_seconds, start_by=_start_by(claim))
+            reply = self._server.ask(request, timeout_seconds, claim=claim)
         except BackendError as error:
             if not was_sent(error):
                 state.settled(earlier_us)
@@ -337,8 +337,9 @@ class PostgreSQLLock:
             f"{self._key_and_name}, '{claim.id}', {claim.backend_state.deadline_us}, "
             f"{_text(claim.detached)}, {self._is_durable}"
         )
+        start_by = now_seconds() + GRACE_SECONDS  # The heartbeat takes over after that.
         try:
-            self._call("withdraw_v1", arguments, timeout_seconds, start_by=_start_by(claim))
+            self._call("withdraw_v1", arguments, timeout_seconds, start_by=start_by)
         except BackendError as error:
             if not has_reason(error, "blocked"):
                 raise
@@ -455,11 +456,6 @@ def _holder_of(row: dict[str, Any], now_us: int) -> Holder:
         remaining=(row["until_us"] - now_us) / 1e6,
         since=row["since_us"] / 1e6,
     )
-
-
-def _start_by(claim: Claim) -> float:
-    """Return when a request of this claim stops waiting for a connection."""
-    return claim.give_up_at + GRACE_SECONDS
 
 
 def _release_start_by(hold: Hold) -> float:

@@ -19,7 +19,8 @@ from fencedlock._backends.postgresql.connection import Connection
 from fencedlock._backends.postgresql.requests import Operation, Reply
 from fencedlock._backends.postgresql.settings import IDLE_SECONDS, Target
 from fencedlock._backends.postgresql.slot import LAST_CANCEL_SECONDS, Slot
-from fencedlock._core.retries import MIN_REQUEST_SECONDS
+from fencedlock._core.claims import Claim
+from fencedlock._core.retries import Patience, seconds_until
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import make_mutex, wait_without_mutexes
 from fencedlock._platform.process import reset_if_forked
@@ -47,6 +48,8 @@ class Loan:
     slot: Slot | None = None
     wakeup: Wakeup
     """Set when the loan joins a queue."""
+    patience: Patience | None = None
+    """Set when the loan has to wait for a slot or for a handshake."""
     thread: int | None = None
     """The thread that has asked for a connection."""
     reserve_at: float = 0.0
@@ -71,6 +74,7 @@ class Loan:
         is_urgent: bool = False,
         latest: float = math.inf,
         start_by: float = math.inf,
+        claim: Claim | None = None,
     ) -> None:
         self.operation: Operation | None = operation
         """What a carrier may send while this loan is queued."""
@@ -78,8 +82,10 @@ class Loan:
         """The loans that have sent this one's operation, unless the server has not run it."""
         self.rider_wakeups: list[Wakeup] = []
         self._latest = latest
-        self.start_by: float = start_by
-        """From this time on, the time in the queue always counts, because the caller must leave."""
+        self.claim: Claim | None = claim
+        """The claim whose lock is requested."""
+        self.start_by: float = start_by if claim is None else claim.give_up_at
+        """When the caller wants to leave, even if the server responds. See :class:`Patience`."""
         self.timeout_seconds: float = timeout_seconds
         self.until: float = now_seconds() + timeout_seconds
         """The deadline. Time in the queue does not count while the server serves other callers."""
@@ -97,7 +103,19 @@ class Loan:
     def restart(self) -> None:
         """Count the timeout from now. It gets shorter as ``start_by`` comes near."""
         now = now_seconds()
-        self.until = now + min(self.timeout_seconds, max(MIN_REQUEST_SECONDS, self.start_by - now))
+        self.until = now + seconds_until(self.start_by, now, self.timeout_seconds)
+
+    def begin_waiting(self, seconds: float, responded_at: Callable[[], float]) -> None:
+        """Prepare for :meth:`next_sleep`. An urgent request must end on time."""
+        start_by = 0.0 if self.is_urgent else self.start_by
+        self.patience = Patience(seconds, responded_at, self.claim, start_by)
+
+    def next_sleep(self, most_seconds: float) -> float:
+        """Return how long to wait before the next call, or 0 if the loan has timed out."""
+        assert self.patience is not None
+        seconds = self.patience.next_sleep(most_seconds)
+        self.until = self.patience.until
+        return seconds
 
     def is_stalled(self) -> bool:
         """Return True if the thread runs other code, which may be waiting for other requests."""
@@ -225,7 +243,9 @@ class Pool:
             else:
                 self._lose(slot)
         loan.is_over = True
-        loan.operation = None  # It would keep a lock from being garbage-collected.
+        loan.operation = None  # These three would keep a lock from being garbage-collected.
+        loan.claim = None
+        loan.patience = None
         if self._waiting.get(loan.thread) is loan:
             self._waiting.pop(loan.thread, None)
         self._serve()
@@ -236,13 +256,6 @@ class Pool:
     def ordinary_queue(self) -> list[Loan]:
         """Return the queued loans that are not urgent, in order."""
         return list(self._queues.ordinary)
-
-    def deadline_in_queue(self, loan: Loan) -> float:
-        """Return when a queued loan times out, unless the server responds to another request."""
-        if loan.is_urgent:
-            return loan.until
-        seconds = max(loan.timeout_seconds, self._patience_seconds)
-        return max(loan.until, min(self.responded_at + seconds, loan.start_by))
 
     def add_rider(self, carrier: Loan, rider: Loan) -> bool:
         """Let the carrier send the rider's operation. Return False if the rider has moved on."""
@@ -332,6 +345,11 @@ class Pool:
 
     def _wait_in(self, queue: _Queue, loan: Loan) -> None:
         loan.wakeup = Wakeup()
+        if loan.claim is not None:
+            loan.claim.waits_for_connection(loan.wakeup)
+        least_seconds = 0.0 if loan.is_urgent else self._patience_seconds
+        seconds = max(loan.until - now_seconds(), least_seconds)
+        loan.begin_waiting(seconds, lambda: self.responded_at)
         self._waiting[loan.thread] = loan
         try:
             with self._mutex:
@@ -345,22 +363,24 @@ class Pool:
 
     def _wait_until_served(self, loan: Loan) -> None:
         while not loan.is_served() and not self._is_closed:
-            now = now_seconds()
-            seconds = min(loan.until - now, CHECK_SECONDS)
-            if now < loan.reserve_at:  # Most waits end here, so this skips the search for mutexes.
-                loan.wakeup.wait(min(seconds, loan.reserve_at - now))
+            first_seconds = loan.reserve_at - now_seconds()
+            seconds = loan.next_sleep(first_seconds if first_seconds > 0 else CHECK_SECONDS)
+            if not seconds:
+                raise self._queue_error(loan)
+            if first_seconds > 0:  # Most waits end here, so this skips the search for mutexes.
+                loan.wakeup.wait(seconds)
             else:
                 self._serve()
                 wait_without_mutexes(partial(loan.wakeup.wait, seconds))
-            loan.until = self.deadline_in_queue(loan)
-            if now_seconds() >= loan.until and loan.reply is None:
-                if not (loan.carriers or self._is_connected()):
-                    raise self._timeout_error(self.responded_at > 0)
-                if loan.carriers:
-                    raise errors.no_response(self._target)
-                # This thread may have woken long after its deadline.
-                server_responds = self.responded_at > now_seconds() - loan.timeout_seconds
-                raise errors.no_free_connection(self._target, server_responds=server_responds)
+
+    def _queue_error(self, loan: Loan) -> BackendError:
+        if loan.carriers:
+            return errors.no_response(self._target)
+        if not self._is_connected():
+            return self._timeout_error(self.responded_at > 0)
+        # This thread may have woken long after its deadline.
+        server_responds = self.responded_at > now_seconds() - loan.timeout_seconds
+        return errors.no_free_connection(self._target, server_responds=server_responds)
 
     def _lent(self) -> dict[Slot, Loan]:
         return {slot: loan for loan in self._loans if (slot := loan.slot) and not loan.is_over}
@@ -390,7 +410,10 @@ class Pool:
 
     def _connect(self, slot: Slot, loan: Loan) -> Connection:
         # The heartbeat, which trims the pool, has not started if no lock was ever held.
-        connection = slot.connect(self._open_connection, partial(self._trim_by, 0.0), loan.until)
+        afterwards = partial(self._trim_by, 0.0)
+        # Responses on other connections do not count, because a repeat could use one of those.
+        loan.begin_waiting(loan.until - now_seconds(), lambda: 0.0)
+        connection = slot.connect(self._open_connection, afterwards, loan.next_sleep)
         if connection is None:
             raise self._timeout_error(self.responded_at > 0)
         self._raise_if_closed()

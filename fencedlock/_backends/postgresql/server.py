@@ -29,6 +29,7 @@ from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.settings import Settings, Target
 from fencedlock._backends.server_time import MAX_LATE, ServerTime, clock_jump_error
 from fencedlock._core.backend import BackendSettings, Listener
+from fencedlock._core.claims import Claim
 from fencedlock._core.failures import (
     has_reason,
     is_final,
@@ -204,6 +205,7 @@ class Server:
         is_urgent: bool = False,
         latest: float = math.inf,
         start_by: float = math.inf,
+        claim: Claim | None = None,
     ) -> Reply:
         """Send a request, which must be safe to repeat, and return the reply.
 
@@ -215,6 +217,7 @@ class Server:
             is_urgent: True if the request must not queue behind others.
             latest: A timeout that is too short for a round trip is extended, up to this time.
             start_by: The wait behind other requests can outlast the timeout, up to this time.
+            claim: The claim whose lock is requested. Its time rule replaces ``start_by``.
 
         Raises:
             BackendError: The server has refused the request, or has not responded.
@@ -226,7 +229,12 @@ class Server:
         operation = statements if isinstance(statements, Operation) else None
         while True:
             loan = Loan(
-                timeout_seconds, operation, is_urgent=is_urgent, latest=latest, start_by=start_by
+                timeout_seconds,
+                operation,
+                is_urgent=is_urgent,
+                latest=latest,
+                start_by=start_by,
+                claim=claim,
             )
             connection = None
             try:

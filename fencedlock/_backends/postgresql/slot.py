@@ -10,6 +10,9 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import Event, wait_without_mutexes
 from fencedlock._platform.threads import Worker, interpreter_ends, run_in_background
 
+CHECK_SECONDS = 0.1
+"""How often a caller that waits for a handshake checks whether it has been cancelled."""
+
 CANCEL_SECONDS = 5.0
 """How long the server may take to accept the cancellation of a request."""
 
@@ -79,7 +82,7 @@ class Slot:
         self,
         open_connection: Callable[[], Connection],
         afterwards: Callable[[], object],
-        until: float,
+        next_sleep: Callable[[float], float],
     ) -> Connection | None:
         """Start a handshake, or wait for that of an earlier caller. Return None at the deadline."""
         opening = self._opening
@@ -88,8 +91,10 @@ class Slot:
             opening.start()
             self._opening = opening
             self.record_use()  # Otherwise it would be closed as idle before its first use.
-        if not wait_without_mutexes(partial(opening.ended.wait, until - now_seconds())):
-            return None
+        while not opening.ended.is_set():
+            if not (seconds := next_sleep(CHECK_SECONDS)):
+                return None
+            wait_without_mutexes(partial(opening.ended.wait, seconds))
         self.connection = opening.connection
         self._opening = None
         if opening.error is not None:

@@ -25,8 +25,9 @@ from fencedlock._backends.redis.errors import Meaning, meaning_of
 from fencedlock._backends.redis.handshakes import Handshakes
 from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
-from fencedlock._core.failures import record_attempt, timed_out
-from fencedlock._core.retries import MIN_REQUEST_SECONDS
+from fencedlock._core.claims import Claim
+from fencedlock._core.failures import record_attempt, record_deadline, timed_out
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, Patience, seconds_until
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import (
     raise_if_handlers,
@@ -131,6 +132,7 @@ class _Place(NamedTuple):
 
     wakeup: Wakeup
     overdue_at: float
+    is_acquisition: bool
 
 
 class Connections:
@@ -140,6 +142,8 @@ class Connections:
     connection before a thread that was woken gets the GIL. A request therefore becomes *overdue*
     after :data:`OVERTAKE_SECONDS`, and the idle connections are then reserved for such requests, in
     order. The heartbeat's requests come first. Go's ``sync.Mutex`` has a similar starvation mode.
+    Acquisitions may wait for a long time (see ``Patience``), so any other request joins the queue
+    right behind the first of them.
 
     A waiting request also begins a handshake, unless too many connections are in use or are being
     opened (see ``handshakes.py``). Usually another thread runs the handshake, and the request takes
@@ -263,6 +267,7 @@ class Connections:
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,
+        claim: Claim | None = None,
     ) -> tuple[Any, int]:
         """Send packed commands, with retries. Return the reply and how often they were sent.
 
@@ -283,6 +288,7 @@ class Connections:
                 lead to a different server, which must receive the raised floors.
             arguments: The arguments of ``repack``.
             urgent: Go ahead of the waiting requests, and exceed the pool's limits if necessary.
+            claim: The claim whose lock is requested. It decides how long to wait for a connection.
 
         Raises:
             BackendUnavailableError: The last attempt got no reply.
@@ -302,8 +308,11 @@ class Connections:
                 except IndexError:
                     pass
                 if wire is None:
-                    wire = self._take(until - now_seconds(), urgent=urgent)
+                    queued_at = now_seconds()
+                    wire = self._take(until - queued_at, claim, urgent=urgent)
                     now = now_seconds()
+                    if claim is not None and self.progress.responded_at > queued_at:
+                        until = now + seconds_until(claim.give_up_at, now, timeout_seconds)
                     waited = True
                 seconds = timeout_seconds
                 if now - wire.used_at > STALE_SECONDS or waited:
@@ -392,6 +401,7 @@ class Connections:
                     return _Retry(now, now + timeout_seconds, attempts - 1)
             ours = self.refusal(error)
             record_attempt(ours, sent=sent > 0, asked_at=began_at)
+            record_deadline(ours, until)
             raise ours from (None if ours is error else error)
         finally:
             # A local variable that refers to the error would form a cycle with its traceback, which
@@ -413,7 +423,9 @@ class Connections:
 
     # --- taking, opening and closing
 
-    def _take(self, timeout_seconds: float, *, urgent: bool = False) -> Wire:
+    def _take(
+        self, timeout_seconds: float, claim: Claim | None = None, *, urgent: bool = False
+    ) -> Wire:
         """Open a connection, or wait for one.
 
         Raises BackendError if no connection can be opened, or if the timeout expires.
@@ -426,11 +438,20 @@ class Connections:
         overdue_at = now_seconds() + min(timeout_seconds / 10, OVERTAKE_SECONDS)
         if urgent or is_heartbeat_thread():
             overdue_at = -math.inf
-        place = _Place(Wakeup(), overdue_at)
+        elif claim is None:
+            acquisitions = [each.overdue_at for each in self._waiting.copy() if each.is_acquisition]
+            overdue_at = min([overdue_at, *acquisitions[:1]])
+        patience = Patience(timeout_seconds, lambda: self.progress.responded_at, claim)
+        place = _Place(Wakeup(), overdue_at, is_acquisition=claim is not None)
+        if claim is not None:
+            claim.waits_for_connection(place.wakeup)
         try:
             index = bisect(self._waiting.copy(), overdue_at, key=attrgetter("overdue_at"))
             self._waiting.insert(index, place)
-            return self._wait_in_queue(place, timeout_seconds, urgent=urgent)
+            return self._wait_in_queue(place, patience, urgent=urgent)
+        except BackendUnavailableError as error:
+            record_deadline(error, patience.until)
+            raise
         finally:
             try:  # Interrupts: no call. Without the GIL, an ``in`` test could miss the place.
                 self._waiting.remove(place)
@@ -439,19 +460,20 @@ class Connections:
             if self._idle:
                 self._wake_waiters_or_close()
 
-    def _wait_in_queue(self, place: _Place, timeout_seconds: float, *, urgent: bool) -> Wire:
+    def _wait_in_queue(self, place: _Place, patience: Patience, *, urgent: bool) -> Wire:
         """Wait for an idle connection, and begin a handshake as soon as that is allowed."""
-        deadline = Deadline(timeout_seconds)
+        timeout_seconds = patience.until - now_seconds()
         poll_seconds = POLL_SECONDS * max(1, len(self._waiting) / MAX_CONNECTIONS)
         if urgent:  # A healthy request returns its connection sooner than a handshake would end.
             poll_seconds = min(POLL_SECONDS, timeout_seconds / 10)
         has_waited = False
         while (wire := self._take_idle(place.overdue_at)) is None:
-            if has_waited and not deadline.left():
+            seconds = patience.next_sleep(poll_seconds)
+            if has_waited and not seconds:
                 raise self._no_connection_error()
             if self._begin_handshake(place, timeout_seconds, by_force=urgent and has_waited):
-                return self._open_in_background(place, deadline)
-            place.wakeup.wait(min(deadline.left(), poll_seconds))
+                return self._open_in_background(place, patience)
+            place.wakeup.wait(seconds)
             has_waited = True
         return wire
 
@@ -490,7 +512,7 @@ class Connections:
             self._handshakes.end(key)
             self._wake_waiters_or_close()
 
-    def _open_in_background(self, place: _Place, deadline: Deadline) -> Wire:
+    def _open_in_background(self, place: _Place, patience: Patience) -> Wire:
         """Wait for a handshake in another thread, or for an idle connection if that comes first.
 
         The handshake goes on after the caller has left, and is not wasted. Unlike :meth:`_grow`,
@@ -509,9 +531,8 @@ class Connections:
                 wire = self._take_idle(place.overdue_at)
                 if wire is not None:
                     return wire
-                if not deadline.left():
+                if not (seconds := patience.next_sleep(POLL_SECONDS)):
                     raise self._connector.unfinished_error()
-                seconds = min(deadline.left(), POLL_SECONDS)
                 wait_without_mutexes(partial(place.wakeup.wait, seconds))
             return opening.take()
         finally:
@@ -720,6 +741,7 @@ class ConfirmedConnections(Connections):
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,
+        claim: Claim | None = None,
     ) -> tuple[Any, int]:
         keeps_closed = True in [head in packed for head in self._closing]
         if not script_calls or (packed.startswith(self._unconfirmed) and not keeps_closed):
@@ -749,6 +771,7 @@ class ConfirmedConnections(Connections):
             repack=None if repack is None else pack_again,
             arguments=arguments,
             urgent=urgent,
+            claim=claim,
         )
         # Without a promise, even an error of WAIT is ignored. It would hide the script's own error.
         if _any_starts_with(lines, (*_PROMISES, b"+released") if keeps_closed else _PROMISES):

@@ -374,7 +374,7 @@ def _open_bounded(
         sock.close()
         raise ConnectionAbortedError("the process was forked while it was connecting")
     sock.settimeout(max(1e-3, give_up_at - now_seconds()))
-    progress.handshake_advanced(began_at)
+    progress.connected(began_at)
     failed_handshake.connected()
     return BoundedSocket(sock, give_up_at, partial(progress.handshake_replied, began_at))
 

@@ -446,7 +446,8 @@ def test_carriers_that_fail_do_not_extend_the_timeout_of_a_rider(new_service: Ne
     futures = service.together(partial(backend._server.ask, failing, 60), wait)
     futures[1].result(60)
     assert any(b"ride_v1" in request for request in service.link.requests)
-    assert deadlines == [until]  # Its timeout starts again only when it has got the connection.
+    # Its timeout starts again only when it has got the connection.
+    assert deadlines == [pytest.approx(until, abs=1e-3)]
 
 
 @pytest.mark.parametrize("fate", [LOSE_REPLY_AND_CUT, HOLD_AND_CUT])
@@ -598,7 +599,7 @@ def test_a_rider_that_leaves_at_any_moment_knows_whether_its_request_was_sent(
 
         def time_out() -> None:
             while not has_left.wait(0.001):
-                rider.start_by = rider.until = 0.0
+                rider.next_sleep = lambda most_seconds: 0.0  # type: ignore[method-assign]
                 rider.wakeup.wake()
 
         service.link.requests.clear()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
@@ -14,7 +15,11 @@ from fencedlock._backends.redis import connections, handshakes
 from fencedlock._backends.redis.connections import Connections
 from fencedlock._backends.redis.quorum import nodes
 from fencedlock._backends.redis.scripts import pack
+from fencedlock._core.claims import Claim
+from fencedlock._core.leases import TRUSTED_FRACTION
+from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.threads import Worker
+from fencedlock._runtime.owners import current_owner
 from tests.support.fixture_types import Connect, NewContender, NewProxy
 from tests.support.proxy import LOSE, Proxy
 from tests.support.servers import RedisServer
@@ -88,6 +93,49 @@ def test_only_a_request_with_a_very_short_timeout_moves_ahead_in_the_queue(
     full.queue(full.echo, "hurried", 50)
     full.serve()
     assert full.order() == ["hurried", "patient", "ordinary"]
+
+
+def test_other_requests_do_not_queue_behind_a_crowd_of_acquisitions(
+    full: FullPool, link: Proxy, name: str
+) -> None:
+    locks = [fencedlock.Lock(f"{name}/{each}", client=full.client) for each in ("first", "second")]
+    for lock in locks:
+        full.queue(lock.acquire)
+    full.queue(full.echo, "other")
+    link.requests.clear()
+    full.serve()
+    full.order()
+    words = [b"/first", b"other", b"/second"]
+    sent = [word for request in link.requests for word in words if word in request]
+    assert list(dict.fromkeys(sent)) == words
+    for lock in locks:
+        lock.release()
+
+
+def test_the_lease_does_not_include_the_wait_for_a_connection(full: FullPool, name: str) -> None:
+    lock = fencedlock.Lock(name, client=full.client, ttl=600)
+    full.queue(lock.acquire)
+    time.sleep(1)  # This is the wait.
+    served_at = now_seconds()
+    full.serve()
+    full.order()
+    [hold] = full.client._state.active_holds()
+    assert hold.deadline >= served_at + TRUSTED_FRACTION * 600 - 0.1
+    lock.release()
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_only_an_open_claim_gets_a_later_deadline_after_its_wait(
+    is_closed: bool, client: fencedlock.Client, name: str
+) -> None:
+    """Whoever has closed the claim may have sent a withdrawal that knows only the first one."""
+    bound: Any = client._state.backend.bind_lock(name)
+    claim = Claim("c/1/1", bound, current_owner(), 30, fair=True, blocking=True)
+    if is_closed:
+        claim.close()
+    packed = bound._pack_after_wait(claim, 123456789, "try", 5.0)
+    assert (b"\r\n123456789\r\n" in packed) is is_closed
+    assert (b"\r\n%d\r\n" % claim.backend_state.not_after_us in packed) is not is_closed
 
 
 def test_any_request_of_the_heartbeat_goes_first(full: FullPool) -> None:

@@ -49,9 +49,9 @@ SERVERS = {
     "redis": Family("Redis", [1, 0.2]),
     "postgresql": Family("PostgreSQL", [1, 0.2]),
     "etcd": Family("etcd", [1, 0.2]),
-    "sentinel": Family("Redis Sentinel", [1]),
-    "cluster": Family("Redis Cluster", [1]),
-    "quorum": Family("3 Redis servers", [1]),
+    "sentinel": Family("Redis Sentinel", [1, 0.2]),
+    "cluster": Family("Redis Cluster", [1, 0.2]),
+    "quorum": Family("3 Redis servers", [1, 0.2]),
 }
 
 

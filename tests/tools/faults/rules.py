@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fencedlock._core.retries import STALL_SECONDS
-from fencedlock._runtime.acquiring import AFTER_STALL_SECONDS
+from fencedlock._core.stalls import STALL_SECONDS
 from tests.tools.faults.history import (
     FAIL,
     OK,
@@ -29,6 +28,10 @@ from tests.tools.faults.history import (
 )
 from tests.tools.faults.new_names import MIN_IDLE_SECONDS
 from tests.tools.faults.shared_locks import MULTI, PARTS
+
+AFTER_STALL_SECONDS = 2.0
+"""How long a caller may take to repeat its request after a long stall."""
+
 
 MAX_SHOWN = 20
 """The most violations of one rule that are listed, because a broken build has thousands."""
@@ -713,7 +716,7 @@ def timeouts(history: History, bounds: Bounds) -> Found:
     """An acquire with a timeout returns in time, whatever happens.
 
     Only the time does not count in which the caller was frozen, or blocked by the application.
-    After a long stall, the caller may repeat its request (decision 52).
+    After a long stall, the caller may repeat its request (decision 42).
     """
     blocks = _blocks(history)
     for operation in history.operations:

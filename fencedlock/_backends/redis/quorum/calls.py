@@ -9,12 +9,14 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
+from statistics import median_low
 from typing import NamedTuple, TypeVar
 
 from fencedlock._backends.redis.connections import remaining_timeout, reply_seconds
 from fencedlock._backends.redis.first_connection import CHECK_ADDRESS
 from fencedlock._backends.redis.quorum.nodes import Node, Steps
 from fencedlock._backends.redis.wire import Wire
+from fencedlock._core.claims import Claim
 from fencedlock._core.failures import (
     as_final,
     has_reason,
@@ -25,6 +27,7 @@ from fencedlock._core.failures import (
     with_reason,
 )
 from fencedlock._core.messages import numbered
+from fencedlock._core.retries import Patience
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.sockets import make_poll, poll_within
@@ -66,18 +69,29 @@ class _Calls:
     """
 
     def __init__(
-        self, nodes: Sequence[Node], results: list[object], timeout_seconds: float, *, urgent: bool
+        self,
+        nodes: Sequence[Node],
+        results: list[object],
+        timeout_seconds: float,
+        claim: Claim | None,
+        *,
+        urgent: bool,
     ) -> None:
         self._urgent = urgent
         self._nodes = nodes
         self._results = results
         self._timeout_seconds = timeout_seconds
-        self._late_at = now_seconds() + timeout_seconds
+        responded_at = partial(majority_responded_at, nodes)
+        self._patience = Patience(timeout_seconds, responded_at, claim)
+        self._threads_at = self._patience.until
+        self._is_awaited = True
         self._sent: dict[int, _SentRequest] = {}
         """The requests whose replies the calling thread awaits, by the descriptor of the socket."""
         self._for_threads: list[_ThreadJob] = []
         """The calls that need a thread and have not been handed to one yet."""
         self._wakeup = Wakeup()
+        if claim is not None:
+            claim.waits_for_connection(self._wakeup)
 
     def advance(self, index: int, steps: Steps[object], reply: bytes | None = None) -> None:
         """Run a call until it has sent a request, has a result, or needs a thread."""
@@ -122,6 +136,12 @@ class _Calls:
             # Read all other replies that have arrived before the caller decides.
             timeout_seconds = 0.0
 
+    def next_sleep(self) -> float:
+        """Return how long to wait before the next call, or 0 if the calls have timed out."""
+        if now_seconds() >= self._threads_at:
+            self.use_threads()  # There, a request that has been sent ends by its own timeout.
+        return self._patience.next_sleep()
+
     def use_threads(self) -> None:
         """Hand all unfinished calls over to the threads of their servers."""
         while self._sent:
@@ -130,6 +150,11 @@ class _Calls:
         while self._for_threads:
             index, call = self._for_threads.pop(0)
             self._nodes[index].begin(partial(self._make, index, call), urgent=self._urgent)
+
+    def leave(self) -> None:
+        """Let the unfinished calls continue in the background."""
+        self._is_awaited = False
+        self.use_threads()
 
     def _read_late(self, sent: _SentRequest) -> object:
         timeout_seconds = reply_seconds(sent.wire, self._timeout_seconds)
@@ -147,7 +172,7 @@ class _Calls:
 
     def _make_in_time(self, steps: Steps[object], reply: bytes) -> object:
         """Finish a call, unless it has waited for a free thread until the timeout."""
-        if now_seconds() >= self._late_at:
+        if not self._is_awaited and now_seconds() >= self._patience.until:
             error = BackendUnavailableError("the server has not responded to earlier requests yet")
             record_attempt(error, sent=False)
             steps.throw(with_reason(error, "request pending"))
@@ -185,6 +210,7 @@ def ask_all(
     grace_seconds: float | Callable[[], float] = MIN_GRACE_SECONDS,
     *,
     urgent: bool = False,
+    claim: Claim | None = None,
 ) -> list[object]:
     """Make one call to each server concurrently, and return the results in the same order.
 
@@ -200,25 +226,26 @@ def ask_all(
         grace_seconds: How long to wait for the other servers after that. Half of the time that has
             passed is used instead if it is longer.
         urgent: Use the threads that are reserved for automatic renewals and keepalives.
+        claim: The claim whose lock is requested. Its calls wait for a thread beyond the timeout
+            while a majority responds to the client. See :class:`Patience`.
     """
     results: list[object] = [None if call is None else UNDECIDED for call in calls]
     began_at = now_seconds()
-    until = began_at + timeout_seconds
-    under_way = _Calls(nodes, results, timeout_seconds, urgent=urgent)
+    under_way = _Calls(nodes, results, timeout_seconds, claim, urgent=urgent)
     try:
         for index, call in enumerate(calls):
             if call is not None:
                 under_way.advance(index, call if isinstance(call, Generator) else in_thread(call))
-        while UNDECIDED in results and (left := until - now_seconds()) > 0:
-            if is_enough(results):
-                now = now_seconds()
-                least = grace_seconds() if callable(grace_seconds) else grace_seconds
-                until = min(until, now + max(least, (now - began_at) / 2))
-                is_enough = _never
-            else:
+        while UNDECIDED in results and not is_enough(results) and (left := under_way.next_sleep()):
+            under_way.wait(left)
+        if UNDECIDED in results:
+            now = now_seconds()
+            least = grace_seconds() if callable(grace_seconds) else grace_seconds
+            until = min(began_at + timeout_seconds, now + max(least, (now - began_at) / 2))
+            while UNDECIDED in results and (left := until - now_seconds()) > 0:
                 under_way.wait(left)
     finally:
-        under_way.use_threads()
+        under_way.leave()
     return results[:]  # Copy the list, because late responses still change it.
 
 
@@ -244,9 +271,9 @@ def is_decided(results: Sequence[object], votes: int, needed: int) -> bool:
     return majority_responded(results) and not votes < needed <= votes + results.count(UNDECIDED)
 
 
-def _never(_results: Sequence[object]) -> bool:
-    """Return False, to wait for all servers until the timeout."""
-    return False
+def majority_responded_at(nodes: Sequence[Node]) -> float:
+    """Return the latest local time since which a majority of the servers have responded."""
+    return median_low([node.responded_at(None) for node in nodes])
 
 
 def raise_if_no_majority(nodes: Sequence[Node], results: Sequence[object]) -> None:

@@ -58,6 +58,7 @@ from fencedlock._core.responses import (
     Waiting,
     confirms_release,
 )
+from fencedlock._core.retries import MIN_REQUEST_SECONDS
 from fencedlock._platform.clock import Deadline, now_seconds, unix_seconds
 from fencedlock._platform.interrupts import Mutex
 from fencedlock._platform.waits import sleep
@@ -245,8 +246,8 @@ class QuorumLock:
         for _ in range(MAX_SPLITS):
             # A response that names a holder counts until its round has ended, however late that is.
             round_at = now_seconds()
-            results = self._ask(ballot, join, give_up_at)
-            grant = self.agree_on_grant(ballot, round_at, give_up_at)
+            results = self._ask(claim, join, give_up_at)
+            grant = self.agree_on_grant(ballot, round_at, give_up_at, claim)
             if grant is not None:
                 return grant
             now = now_seconds()
@@ -278,8 +279,9 @@ class QuorumLock:
             sleep(max(0.0, min(retry_at - now, SPLIT_SECONDS)))
         return Busy(ballot.holder_id, reason)
 
-    def _ask(self, ballot: Ballot, join: bool, give_up_at: float) -> list[object]:
+    def _ask(self, claim: Claim, join: bool, give_up_at: float) -> list[object]:
         """Request the lock from all servers that have not granted it to this claim."""
+        ballot: Ballot = claim.backend_state
         now = now_seconds()
         won = ballot.won(now)
         if len(won) >= ballot.majority and not ballot.count_after_expiry(now):
@@ -307,7 +309,7 @@ class QuorumLock:
                 STRAGGLER_SECONDS if ballot.count_after_expiry(now_seconds()) else MIN_GRACE_SECONDS
             )
 
-        return ask_all(self._nodes, calls, left, is_enough, grace_seconds=grace_seconds)
+        return ask_all(self._nodes, calls, left, is_enough, grace_seconds, claim=claim)
 
     def _quarantine_ends_at(self, results: Sequence[object], now: float) -> float:
         """Return the local time at which enough servers leave quarantine to form a majority.
@@ -350,11 +352,14 @@ class QuorumLock:
             retry_at = min(retry_at, now + RETRY_SECONDS)
         return retry_at
 
-    def agree_on_grant(self, ballot: Ballot, round_at: float, give_up_at: float) -> Grant | None:
+    def agree_on_grant(
+        self, ballot: Ballot, round_at: float, give_up_at: float, claim: Claim | None = None
+    ) -> Grant | None:
         """Return the grant if a majority has granted the lock and knows its token, or else None.
 
         The token is the highest one that those servers have issued. Any later majority includes a
-        server that knows this token, and that server will issue a higher one.
+        server that knows this token, and that server will issue a higher one. For ``claim``, see
+        :func:`ask_all`.
         """
         now = now_seconds()
         with self._mutex:
@@ -366,7 +371,7 @@ class QuorumLock:
         token = max(grants)[0]
         agreed = [grant for grant in grants if grant[0] == token]
         if len(agreed) < ballot.majority:
-            left = max(0.01, give_up_at - now)
+            left = max(0.01 if claim is None else MIN_REQUEST_SECONDS, give_up_at - now)
             calls = [
                 partial(self.agree, vote, token, left)
                 if vote.is_won(now) and vote.claim.grant not in agreed
@@ -377,7 +382,7 @@ class QuorumLock:
             def is_enough(results: Sequence[object]) -> bool:
                 return results.count(True) + len(agreed) >= ballot.majority
 
-            if not is_enough(ask_all(self._nodes, calls, left, is_enough)):
+            if not is_enough(ask_all(self._nodes, calls, left, is_enough, claim=claim)):
                 return None
             grants = ballot.grants(now_seconds())
         deadline = ballot.deadline_of(grants)
@@ -403,10 +408,11 @@ class QuorumLock:
         grant = claim.grant
         if grant is None or grant[0] == token:
             return grant is not None
-        assert isinstance(claim.bound, RedisLock)
+        assert isinstance(claim.bound, LockAtServer)
         with self._mutex:
             vote.begin_lift(claim, token)
         lifted = claim.bound.lift(claim, grant[0], token, timeout_seconds)
+        claim.bound.node.connector.progress.responded()
         with self._mutex:
             vote.end_lift(claim, (token, *grant[1:]) if lifted else None)
         return lifted
@@ -481,6 +487,7 @@ class QuorumLock:
         was_lifted = vote.lifts_to > 0
         was_requesting = vote.is_requesting
         response = yield from lock.end(at_server, timeout_seconds)
+        lock.node.connector.progress.responded()
         is_released = confirms_release(response, is_repeated=hold.releases_sent > 1)
         with self._mutex:
             if is_released and counts:  # Otherwise it may have been won after a forced release.

@@ -4,7 +4,7 @@ A *stall* is a time in which the library's code could not run when it should hav
 kinds of evidence, and none of them costs a successful call anything:
 
 - The heartbeat has woken much too late, so the whole process was paused.
-- The heartbeat keeps waking a little late, or the process uses a whole CPU core. It is overloaded.
+- Sleeps keep ending a little late, or the process uses a whole CPU core. It is overloaded.
 - A caller has noticed its own timeout late. That also happens if only its event loop is blocked.
 
 See decision 52.
@@ -20,16 +20,17 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from fencedlock._core.failures import deadline_of, has_reason, with_reason
-from fencedlock._core.messages import counted
-from fencedlock._core.retries import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import FencedLockError
+
+STALL_SECONDS = 1.0
+"""A thread or task that runs this much too late has stalled."""
 
 RECOVERY_SECONDS = 4.0
 """For how long a stall can still make requests time out, because all callers reconnect at once."""
 
-SAMPLE_SECONDS = 1.0
-"""The shortest time over which the load is measured, except in a new client."""
+SAMPLE_SECONDS = 0.5
+"""The shortest time over which the load is measured. A request gets at least as long."""
 
 FULL_LOAD_CORES = 0.7
 """The load of a process whose Python code runs all the time, on a host that also has other work."""
@@ -38,10 +39,10 @@ FULL_LOAD_LAG_SECONDS = 0.02
 """The lag of an overloaded process, which may get much less than a core from its host."""
 
 LAG_SAMPLES = 5
-"""How many of the heartbeat's latest sleeps determine the lag."""
+"""How many sleeps determine the lag. They are spread over at least ``SAMPLE_SECONDS``."""
 
 TURNS_PER_REQUEST = 10
-"""Roughly how often a request has to wait for the GIL."""
+"""Roughly how often a request has to wait for the GIL, or for a round of an event loop."""
 
 SUSPICION = ". The cause may also lie in the client: "
 """Separates a backend's message from a stall that is another possible cause."""
@@ -59,6 +60,10 @@ class Attempt(NamedTuple):
     timeout_seconds: float
     ended_at: float
 
+    def due_at(self, error: FencedLockError) -> float:
+        """Return when the request was to time out. A wait in a queue may have postponed that."""
+        return max(self.asked_at + self.timeout_seconds, deadline_of(error))
+
 
 class Server(Enum):
     """What the client's other requests say about the server."""
@@ -72,6 +77,9 @@ class Server(Enum):
 class _Sample(NamedTuple):
     at: float
     cpu_seconds: float
+
+    def cores_since(self, earlier: _Sample) -> float:
+        return (self.cpu_seconds - earlier.cpu_seconds) / max(self.at - earlier.at, SAMPLE_SECONDS)
 
 
 def _sample() -> _Sample:
@@ -101,7 +109,8 @@ class Load(NamedTuple):
         return f"this process seems to be overloaded ({self})"
 
     def __str__(self) -> str:
-        text = f"it has {counted(self.threads, 'thread')} and uses {self.cores:.0%} of a CPU core"
+        threads = "1 thread" if self.threads == 1 else f"{self.threads} threads"
+        text = f"it has {threads} and uses {self.cores:.0%} of a CPU core"
         if self.lag_seconds >= FULL_LOAD_LAG_SECONDS:
             text += f", and a thread waits {self.lag_seconds * 1000:.0f} ms for its turn"
         return text
@@ -129,7 +138,9 @@ class Pause(NamedTuple):
         return f"this process was paused for at least {seconds} s. {CAUSES_OF_PAUSES}"
 
 
-class _LateCaller(NamedTuple):
+class _Delay(NamedTuple):
+    """By how much a sleep has ended too late."""
+
     seconds: float
     woke_at: float
 
@@ -143,17 +154,18 @@ class _LateCaller(NamedTuple):
 class Stalls:
     """What one client has observed about stalls of its process.
 
-    Only the heartbeat changes ``_due_at``, ``_lags`` and ``_pause``. Any thread may replace the
+    Only the heartbeat changes ``_due_at`` and ``_pause``. Any thread may replace the
     other fields. There is no mutex, because each change is one assignment of an immutable value.
     """
 
     def __init__(self) -> None:
         self._due_at = math.inf
         """When the sleeping heartbeat should wake. Infinite while it works or has no plan."""
-        self._lags = (0.0,) * LAG_SAMPLES
-        """By how many seconds the heartbeat's latest sleeps have ended too late."""
+        self._lags = (_Delay(0.0, -math.inf),) * LAG_SAMPLES
         self._pause: Pause | None = None
-        self._late_caller = _LateCaller(0.0, -math.inf)
+        self._late_caller = _Delay(0.0, -math.inf)
+        self._caller_woke_at = -math.inf
+        self._full_at = -math.inf
         self._older_sample = _sample()
         self._newer_sample = self._older_sample
 
@@ -168,18 +180,29 @@ class Stalls:
         pause = self._unrecorded_pause()
         if pause is not None:
             self._pause = pause  # first, because readers take the fields in the opposite order
-        lag_seconds = now_seconds() - self._due_at
-        if lag_seconds >= 0:  # Otherwise another thread has woken the heartbeat.
-            self._lags = (*self._lags[1:], lag_seconds)
+        self._record_lag(self._due_at, now_seconds())
         self._due_at = math.inf
         self._take_sample()
         return pause
 
-    def caller_woke(self, due_at: float, now: float) -> bool:
-        """Record the end of a wait that was to end by ``due_at``. Return True if it was late."""
+    def caller_woke(self, due_at: float, now: float) -> None:
+        """Record the end of a sleep that was to end by ``due_at``."""
+        # Callers that wake together delay each other, which must not give them more time.
+        self._record_lag(max(due_at, self._caller_woke_at), now)
+        self._caller_woke_at = now
+        self._record_if_late(due_at, now)
+        self._take_sample()
+
+    def _record_lag(self, due_at: float, now: float) -> None:
+        lags = self._lags
+        latest_at = lags[-1].woke_at  # Sleeps that the same pause has delayed count once.
+        if latest_at <= due_at <= now and now >= latest_at + SAMPLE_SECONDS / LAG_SAMPLES:
+            self._lags = (*lags[1:], _Delay(now - due_at, now))
+
+    def _record_if_late(self, due_at: float, now: float) -> bool:
         is_late = now - due_at > STALL_SECONDS
         if is_late:
-            self._late_caller = _LateCaller(now - due_at, now)
+            self._late_caller = _Delay(now - due_at, now)
         return is_late
 
     def _unrecorded_pause(self) -> Pause | None:
@@ -196,13 +219,27 @@ class Stalls:
     # --- what was observed
 
     def load(self) -> Load:
-        """Return the load in the last few seconds, or for as long as the client has been idle."""
+        """Return the recent load. The first call after an idle time only begins to measure it."""
+        return self._load_of(threading.active_count())
+
+    def _load_of(self, threads: int) -> Load:
         self._take_sample()
-        first = self._older_sample
         last = _sample()
-        cores = (last.cpu_seconds - first.cpu_seconds) / max(last.at - first.at, SAMPLE_SECONDS)
-        lag_seconds = sorted(self._lags)[-2]  # A single delay is no overload.
-        return Load(cores, threading.active_count(), lag_seconds)
+        cores = max(last.cores_since(self._older_sample), last.cores_since(self._newer_sample))
+        since = last.at - RECOVERY_SECONDS
+        lags = [lag.seconds if lag.woke_at > since else 0.0 for lag in self._lags]
+        lag_seconds = sorted(lags)[-2]  # A single delay is no overload.
+        return Load(cores, threads, lag_seconds)
+
+    def is_busy(self) -> bool:
+        """Return True if the process is overloaded, or is still catching up after a stall."""
+        now = now_seconds()
+        # Counting the threads takes a mutex that a signal handler would need to start a thread.
+        if self._load_of(threads=0).is_full:
+            self._full_at = now
+        since = now - RECOVERY_SECONDS
+        has_stalled = self._pause_after(since) or self._late_caller_after(since)
+        return bool(has_stalled) or now < self._full_at + STALL_SECONDS  # A short dip is no relief.
 
     def _pause_after(self, at: float, least_seconds: float = 0.0) -> Pause | None:
         """Return the latest pause, if at least so many seconds of it came after this time."""
@@ -213,8 +250,7 @@ class Stalls:
         return self._pause_after(attempt.asked_at, attempt.timeout_seconds / 2)
 
     def _ended_late(self, error: FencedLockError, attempt: Attempt) -> bool:
-        due_at = max(attempt.asked_at + attempt.timeout_seconds, deadline_of(error))
-        return self.caller_woke(due_at, attempt.ended_at)
+        return self._record_if_late(attempt.due_at(error), attempt.ended_at)
 
     def has_hit(self, error: FencedLockError, attempt: Attempt) -> bool:
         """Return True if the caller stood still during a request, which deserves another try."""
