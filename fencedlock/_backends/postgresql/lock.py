@@ -391,7 +391,7 @@ class PostgreSQLLock:
 
     def raise_floor(self, token: int, timeout_seconds: float) -> None:
         arguments = f"{self._key_and_name}, {token:d}"
-        self._call("raise_floor_v1", arguments, timeout_seconds, attempts=2)
+        self._call("raise_floor_v1", arguments, timeout_seconds)
 
     def inspect(self, timeout_seconds: float, detail: Detail = Detail.ALL) -> LockInfo:
         with_waiters = detail is not Detail.LOCK_HOLDER
@@ -430,18 +430,12 @@ class PostgreSQLLock:
         )
 
     def _call(
-        self,
-        function: str,
-        arguments: str,
-        timeout_seconds: float,
-        attempts: int = 1,
-        start_by: float = math.inf,
+        self, function: str, arguments: str, timeout_seconds: float, start_by: float = math.inf
     ) -> Reply:
         """Call a function whose last argument is the deadline."""
         return self._server.ask(
             lambda deadline_us: f"SELECT fencedlock.{function}({arguments}, {deadline_us})",
             timeout_seconds,
-            attempts,
             start_by=start_by,
         )
 

@@ -32,7 +32,6 @@ from fencedlock._core.backend import BackendSettings, Listener
 from fencedlock._core.claims import Claim
 from fencedlock._core.failures import (
     has_reason,
-    is_final,
     record_attempt,
     record_deadline,
     was_sent,
@@ -200,7 +199,6 @@ class Server:
         self,
         statements: Statements,
         timeout_seconds: float,
-        attempts: int = 1,
         *,
         is_urgent: bool = False,
         latest: float = math.inf,
@@ -209,11 +207,11 @@ class Server:
     ) -> Reply:
         """Send a request, which must be safe to repeat, and return the reply.
 
+        If a connection breaks after it has been idle, the request is sent again on a new one.
+
         Args:
             statements: Makes the request. An :class:`Operation` may share its transaction.
-            timeout_seconds: How long each attempt may take.
-            attempts: How often to try if the server does not respond. A connection that breaks
-                after it has been idle does not count, because a new one will probably work.
+            timeout_seconds: How long the request may take.
             is_urgent: True if the request must not queue behind others.
             latest: A timeout that is too short for a round trip is extended, up to this time.
             start_by: The wait behind other requests can outlast the timeout, up to this time.
@@ -252,11 +250,9 @@ class Server:
                     may_reconnect = False
                     timeout_seconds = max(0.0, loan.until - now_seconds())
                     continue
-                attempts -= 1
-                if attempts == 0 or is_final(error):
-                    self._failed_handshake.explain(error)
-                    record_attempt(error, sent=is_replayed, asked_at=began_at)
-                    raise
+                self._failed_handshake.explain(error)
+                record_attempt(error, sent=is_replayed, asked_at=began_at)
+                raise
             except FencedLockError as error:
                 record_attempt(error, sent=is_replayed or bool(loan.carriers))
                 raise

@@ -118,15 +118,6 @@ class ConnectionCallbacks(NamedTuple):
     """The server is no longer the master. The argument is that of :meth:`Connections.hang_up`."""
 
 
-class _Retry(NamedTuple):
-    """The next attempt after a failure. Its times are local."""
-
-    begins_at: float
-    until: float
-    attempts: int
-    """The number of attempts that are left, including this one."""
-
-
 class _Place(NamedTuple):
     """The place of a request in the queue for a connection."""
 
@@ -261,7 +252,6 @@ class Connections:
         timeout_seconds: float,
         now: float,
         *,
-        attempts: int = 1,
         exchange: Callable[[Wire, bytes], Any] | None = None,
         script_calls: int = 1,  # noqa: ARG002 - for the subclass
         repack: Callable[..., bytes] | None = None,
@@ -269,7 +259,7 @@ class Connections:
         urgent: bool = False,
         claim: Claim | None = None,
     ) -> tuple[Any, int]:
-        """Send packed commands, with retries. Return the reply and how often they were sent.
+        """Send packed commands. Return the reply and how often they were sent.
 
         If the server has not loaded a script, the commands are sent again with the script's text.
 
@@ -277,9 +267,8 @@ class Connections:
 
         Args:
             packed: The encoded commands.
-            timeout_seconds: How long each attempt may wait for its reply.
+            timeout_seconds: How long to wait for the reply.
             now: The current local time.
-            attempts: How many attempts to make if the connection breaks or times out.
             exchange: A function that sends the commands on a :class:`Wire` and reads the reply. By
                 default the reply is one line, as in :meth:`Wire.ask_lines`.
             script_calls: How many replies of one line there are. With ``min_replicas``, replicas
@@ -291,7 +280,7 @@ class Connections:
             claim: The claim whose lock is requested. It decides how long to wait for a connection.
 
         Raises:
-            BackendUnavailableError: The last attempt got no reply.
+            BackendUnavailableError: There was no reply.
         """
         if not not_forked[0]:
             reset_if_forked()
@@ -340,9 +329,8 @@ class Connections:
                 else:
                     self._idle.append(wire)
             except BaseException as error:
-                now, until, attempts = self._after_failure(
-                    error, wire, sent, attempts, timeout_seconds, until, began_at
-                )
+                self._raise_unless_stale(error, wire, sent, timeout_seconds, until, began_at)
+                now = now_seconds()
                 waited = True
             else:
                 if self._waiting or self._closed:
@@ -363,21 +351,19 @@ class Connections:
             return left
         return min(left, probe_seconds(wire))
 
-    def _after_failure(
+    def _raise_unless_stale(
         self,
         error: BaseException,
         wire: Wire | None,
         sent: int,
-        attempts: int,
         timeout_seconds: float,
         until: float,
         began_at: float,
-    ) -> _Retry:
-        """Handle a failed attempt. Return the next attempt, or raise an error if there is none.
+    ) -> None:
+        """Handle a failed attempt. Raise an error unless the connection had ended beforehand.
 
         All our requests are safe to repeat. If the server or a middlebox had closed the connection
-        while it was idle, or :meth:`hang_up` has, the request is retried at once, and that retry
-        does not count as an attempt.
+        while it was idle, or :meth:`hang_up` has, the request is retried at once.
         """
         ours: FencedLockError | None = None
         try:
@@ -387,18 +373,14 @@ class Connections:
                 raise raised_by_handler(error) or error
             assert isinstance(error, Exception)
             if wire is not None:
-                now = now_seconds()
                 timed_out = self._connector.is_timeout(error)
                 cut = self._connector.is_cut(error)
                 was_closed = cut and (wire.has_replied or wire.generation != self._generation)
                 probe_failed = timed_out and wire.timeout_seconds < timeout_seconds
-                if now < until and (was_closed or probe_failed):
+                if now_seconds() < until and (was_closed or probe_failed):
                     self._callbacks.on_failure()
                     self.close_idle()
-                    return _Retry(now, until, attempts)
-                if attempts > 1 and (timed_out or cut):
-                    self._callbacks.on_failure()
-                    return _Retry(now, now + timeout_seconds, attempts - 1)
+                    return
             ours = self.refusal(error)
             record_attempt(ours, sent=sent > 0, asked_at=began_at)
             record_deadline(ours, until)
@@ -735,7 +717,6 @@ class ConfirmedConnections(Connections):
         timeout_seconds: float,
         now: float,
         *,
-        attempts: int = 1,
         exchange: Callable[[Wire, bytes], Any] | None = None,
         script_calls: int = 1,
         repack: Callable[..., bytes] | None = None,
@@ -743,18 +724,10 @@ class ConfirmedConnections(Connections):
         urgent: bool = False,
         claim: Claim | None = None,
     ) -> tuple[Any, int]:
+        execute = partial(super().execute, arguments=arguments, urgent=urgent, claim=claim)
         keeps_closed = True in [head in packed for head in self._closing]
         if not script_calls or (packed.startswith(self._unconfirmed) and not keeps_closed):
-            return super().execute(
-                packed,
-                timeout_seconds,
-                now,
-                attempts=attempts,
-                exchange=exchange,
-                repack=repack,
-                arguments=arguments,
-                urgent=urgent,
-            )
+            return execute(packed, timeout_seconds, now, exchange=exchange, repack=repack)
         wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
         wait = pack("WAIT", str(self._min_replicas), str(wait_ms))
 
@@ -762,16 +735,12 @@ class ConfirmedConnections(Connections):
             assert repack is not None
             return repack(*arguments) + wait
 
-        (*lines, confirmed), sent = super().execute(
+        (*lines, confirmed), sent = execute(
             packed + wait,
             timeout_seconds,
             now,
-            attempts=attempts,
             exchange=partial(Wire.ask_lines, count=script_calls + 1),
             repack=None if repack is None else pack_again,
-            arguments=arguments,
-            urgent=urgent,
-            claim=claim,
         )
         # Without a promise, even an error of WAIT is ignored. It would hide the script's own error.
         if _any_starts_with(lines, (*_PROMISES, b"+released") if keeps_closed else _PROMISES):

@@ -317,14 +317,12 @@ class RedisServer(ServerTime):
 
     # --- for the locks of this server
 
-    def call(self, packed: bytes, timeout_seconds: float, attempts: int = 1) -> tuple[bytes, int]:
+    def call(self, packed: bytes, timeout_seconds: float) -> tuple[bytes, int]:
         """Send the packed call of a script. Return the reply and how often the call was sent.
 
         The reply is one line, including its type byte and its line end.
         """
-        reply, sent = self.connections.execute(
-            packed, timeout_seconds, now_seconds(), attempts=attempts
-        )
+        reply, sent = self.connections.execute(packed, timeout_seconds, now_seconds())
         if type(reply) is not bytes:
             raise self.refused(reply)
         return reply, sent

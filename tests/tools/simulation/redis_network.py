@@ -235,12 +235,12 @@ class Connections:
         timeout_seconds: float,
         now: float,
         *,
-        attempts: int = 1,
         exchange: Any = None,
         script_calls: int = 1,  # noqa: ARG002 - there are no replicas
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,  # noqa: ARG002 - the simulated pool is never full
+        claim: object = None,  # noqa: ARG002
     ) -> tuple[Any, int]:
         sent, began_at, until, again, by_text = 0, now, now + timeout_seconds, False, False
         while True:
@@ -258,10 +258,6 @@ class Connections:
             self._place = (-1, -1)
             if outcome == CUT and not again and now_seconds() < until:
                 again = True
-                continue
-            if attempts > 1 and outcome != REFUSED:
-                attempts -= 1
-                until = now_seconds() + timeout_seconds
                 continue
             error = BackendUnavailableError(f"the lock server gave no answer ({outcome})")
             record_attempt(error, sent=sent > 0, asked_at=began_at)
