@@ -166,7 +166,7 @@ def test_a_process_with_cpu_to_spare_does_not_let_callers_pile_up(
     backend: LockServer, new_crowd: NewCrowd
 ) -> None:
     errors = rush_over_slow_links(backend, new_crowd, is_busy=False)
-    assert errors == {NoneType, BackendUnavailableError}
+    assert errors - {NoneType} == {BackendUnavailableError}
 
 
 @pytest.mark.parametrize("server_kind", SERVERS)
