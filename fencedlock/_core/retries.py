@@ -17,7 +17,7 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from fencedlock._core.failures import began_at, is_final
+from fencedlock._core.failures import began_at, is_final, was_sent
 from fencedlock._core.stalls import TURNS_PER_REQUEST, Attempt, Stalls
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError
@@ -178,9 +178,7 @@ class Retries:
         stalls = self._rule.stalls
         has_waited = attempt.ended_at - attempt.asked_at >= attempt.timeout_seconds / 2
         has_stalled = stalls.has_hit(error, attempt) or (has_waited and stalls.is_busy())
-        # The margin covers a wait in a queue, which ends exactly one timeout after a response.
-        silent_seconds = min(attempt.due_at(error), attempt.ended_at) - responded_at + TURN_SECONDS
-        is_only_slow = has_waited and silent_seconds < attempt.timeout_seconds
+        is_only_slow = has_waited and responded_at > _counts_responses_from(error, attempt)
         if not (is_only_slow and self._has_time(attempt)):
             if not has_stalled or self._has_doubted_silence or self.failures:
                 return False
@@ -224,6 +222,14 @@ class Retries:
         self._error = None
         assert error is not None
         return error
+
+
+def _counts_responses_from(error: BackendUnavailableError, attempt: Attempt) -> float:
+    """Return the time after which a response shows that the server was not silent."""
+    if was_sent(error):
+        return attempt.asked_at
+    # A wait in a queue has already been extended for each response, up to the last one.
+    return min(attempt.due_at(error), attempt.ended_at) - attempt.timeout_seconds + TURN_SECONDS
 
 
 def pause_seconds(failures: int) -> float:
