@@ -7,7 +7,8 @@ kinds of evidence, and none of them costs a successful call anything:
 - Sleeps keep ending a little late, or the process uses a whole CPU core. It is overloaded.
 - A caller has noticed its own timeout late. That also happens if only its event loop is blocked.
 
-See decision 52.
+These observations explain errors (decision 52), and give the requests of a busy process more time
+(decision 42).
 """
 
 from __future__ import annotations

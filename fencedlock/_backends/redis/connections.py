@@ -273,7 +273,7 @@ class Connections:
                 default the reply is one line, as in :meth:`Wire.ask_lines`.
             script_calls: How many replies of one line there are. With ``min_replicas``, replicas
                 must confirm their writes. 0 means a reply of any form, which needs no confirmation.
-            repack: Encodes the commands again if a connection had to be opened. That connection may
+            repack: Encodes the commands again after a wait for a connection. A new connection may
                 lead to a different server, which must receive the raised floors.
             arguments: The arguments of ``repack``.
             urgent: Go ahead of the waiting requests, and exceed the pool's limits if necessary.

@@ -64,8 +64,8 @@ class _ThreadJob(NamedTuple):
 class _Calls:
     """One call to each server of a quorum, from its start until it has a result.
 
-    Only the calling thread changes ``_sent`` and ``_for_threads``. Each entry of ``_results`` is
-    stored by whichever thread finishes that call, so there is no mutex.
+    Only the calling thread changes ``_sent``, ``_for_threads``, ``_patience`` and ``_is_awaited``.
+    Each entry of ``_results`` is stored by the thread that finishes its call, so there is no mutex.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class _Calls:
             self._wakeup.wake()
 
     def _make_in_time(self, steps: Steps[object], reply: bytes) -> object:
-        """Finish a call, unless it has waited for a free thread until the timeout."""
+        """Finish a call, unless it has timed out in the queue and its caller has left."""
         if not self._is_awaited and now_seconds() >= self._patience.until:
             error = BackendUnavailableError("the server has not responded to earlier requests yet")
             record_attempt(error, sent=False)
@@ -221,7 +221,7 @@ def ask_all(
     Args:
         nodes: The servers.
         calls: The call for each server. None skips the server, and its result is None.
-        timeout_seconds: The longest time to wait.
+        timeout_seconds: The longest time to wait, unless there is a ``claim``.
         is_enough: Returns True if the results so far are sufficient.
         grace_seconds: How long to wait for the other servers after that. Half of the time that has
             passed is used instead if it is longer.
