@@ -14,7 +14,6 @@ from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewProxy, NewRedis
 from tests.support.proxy import Proxy
 from tests.support.servers import RedisServer
-from tests.support.waiting import wait_for_heartbeat
 
 REFUSAL = "TIME is malformed.*Envoy.*plain TCP"
 
@@ -57,9 +56,8 @@ def test_envoy_is_refused_after_a_reconnection(
 ) -> None:
     link = proxy(server)
     client = connect(link.url)
-    acquire("thread", client, name)
-    # While the heartbeat uses the connection, a caller opens another one without noticing the cut.
-    wait_for_heartbeat(client)
+    # A lock would start the heartbeat and a second connection, whose handshake can outlast the cut.
+    client.ping()
     like_envoy(link).cut()
     with pytest.raises(BackendMisconfiguredError, match=REFUSAL):
         acquire("thread", client, name)
