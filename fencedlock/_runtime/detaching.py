@@ -64,7 +64,6 @@ def begin_detaching(state: ClientState, hold: Hold, lease_seconds: float) -> str
     secret = secrets.token_urlsafe(_SECRET_BYTES)
     hold.detaching()
     hold.leave_to(detached_by(secret), lease_seconds, now_seconds())
-    forget(state, hold)
     return secret
 
 
@@ -76,6 +75,7 @@ def finish_detaching(state: ClientState, hold: Hold, outcome: Outcome) -> None:
         BackendError: The server has refused the request, or has not responded.
     """
     assert outcome is not None, "a detached hold always gets its attempts"
+    forget(state, hold)
     if isinstance(outcome, BaseException):
         try:
             raise outcome

@@ -4,7 +4,7 @@ Every hold that ends with a release goes through this module, whoever sends the 
 task, ``detach()``, a client that is being closed, or the heartbeat. See decision 45.
 
 1. A caller makes up to :data:`ATTEMPTS` attempts. :func:`send_release` blocks for them, and
-   :func:`send_release_in_loop` does not.
+   :func:`send_release_in_loop` does not. The heartbeat renews the lease until they have ended.
 2. If the server does not know the hold, and has no record that an earlier attempt released it, the
    lock was lost. :func:`read_response` reports the loss, and the caller raises an error.
 3. If no attempt gets a response, the caller only logs a warning. The heartbeat retries the release
@@ -195,7 +195,7 @@ def finish_release(state: ClientState, hold: Hold, outcome: Outcome) -> None:
         return
     elif not hold.is_settled:  # A signal handler may have completed the release.
         read_response(state, hold, outcome)
-    # This comes after the request, because a thread that closes the client waits for it.
+    # This comes after the request, because it ends the renewals, and a closing client's wait.
     state.scheduler.discard(hold)
     if hold.release_deadline is not None:
         hold.release_deadline.restart()

@@ -57,9 +57,6 @@ BLOCKED_RECHECK_SECONDS = 0.25
 TERMINATION_POLL_SECONDS = 0.01
 """The interval at which a client checks whether the sessions that it has terminated are gone."""
 
-RELEASE_RESERVE_FRACTION = 0.4
-"""The part of a lease that is kept for the second attempt of a release, and for the heartbeat's."""
-
 _EXCLUSIVE = "'lock', -1, 0, NULL, 0"
 """The last arguments of ``acquire_v1``. The server would parse their defaults for each call."""
 
@@ -291,8 +288,10 @@ class PostgreSQLLock:
         is_durable = self.needs_durable_release(hold)
         statement = partial(self.release_sql, hold, is_durable=is_durable)
         request = Operation(self.key, statement, may_notify=not is_durable)
+        # A caller whose acquisition has timed out leaves a long wait to the heartbeat.
+        start_by = math.inf if hold.release_deadline is None else now_seconds()
         try:
-            reply = self._server.ask(request, timeout_seconds, start_by=_release_start_by(hold))
+            reply = self._server.ask(request, timeout_seconds, start_by=start_by)
         except BackendError as error:
             # Only detach() passes its error on to the caller.
             if hold.is_detached or not has_reason(error, "blocked"):
@@ -450,18 +449,6 @@ def _holder_of(row: dict[str, Any], now_us: int) -> Holder:
         remaining=(row["until_us"] - now_us) / 1e6,
         since=row["since_us"] / 1e6,
     )
-
-
-def _release_start_by(hold: Hold) -> float:
-    """Return when a caller stops waiting for a connection, and leaves a release to the heartbeat.
-
-    The lease is not renewed any more, so it could otherwise expire behind the other callers.
-    """
-    if hold.release_deadline is not None:  # The caller's acquisition has timed out.
-        return now_seconds()
-    if hold.is_detached:  # The heartbeat would free the lock instead.
-        return math.inf
-    return hold.deadline - RELEASE_RESERVE_FRACTION * hold.lease_seconds
 
 
 def _read_in(claim: Claim) -> int:

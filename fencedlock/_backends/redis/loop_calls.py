@@ -134,6 +134,8 @@ class RedisLoopCalls:
         def on_reply(reply: LineReply, sent: int) -> None:
             on_response(response_to_release(reply, sent))
 
+        # The request does not time out if the loop is blocked, or never runs again.
+        hold.expect_release_by(now_seconds() + timeout_seconds)
         make = partial(_lock_of(hold).pack_release, hold)
         self._begin(make, timeout_seconds, on_reply, closes_if_silent=True)
 

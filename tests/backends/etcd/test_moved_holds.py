@@ -28,6 +28,7 @@ from tests.support.etcd_proxy import Call, EtcdProxy, kind_of
 from tests.support.etcd_servers import EtcdCluster, EtcdServer
 from tests.support.fixture_types import Connect, NewEtcd
 from tests.support.proxy import HOLD_AND_CUT, LOSE_REPLY_AND_CUT
+from tests.support.releases import paused_release
 from tests.support.waiting import eventually, reaches, wait_for_heartbeat
 
 pytestmark = pytest.mark.usefixtures("no_probes")
@@ -259,6 +260,39 @@ def test_a_move_does_not_overwrite_a_hold_that_was_kept_or_detached(
     restart(server, client)
     renew(client, hold)
     assert entries_of(server, "x") == left
+
+
+def test_a_hold_moves_while_its_release_waits(
+    server: EtcdServer, client: fencedlock.Client
+) -> None:
+    lock = acquired(client)
+    hold = hold_of(lock)
+    old_lease = lease_of(lock)
+    with paused_release(hold, lock.release, is_sent=False):
+        restart(server, client)
+        renew(client, hold)
+        assert claim_state_of(hold).lease is not old_lease
+    assert not entries_of(server, "x")
+
+
+def test_a_renewal_with_a_new_depth_does_not_displace_a_release_that_keeps_the_lock(
+    wire: EtcdProxy, client: fencedlock.Client
+) -> None:
+    lock = fencedlock.RLock("x", client=client)
+    lock.acquire()
+    hold = handle_of(lock).own_hold()
+    with lock:
+        renew(client, hold)
+
+    def renew_first(request: Call) -> None:
+        if b"kept" in request.body:
+            wire.rule = lambda _: None
+            renew(client, hold)
+
+    wire.rule = renew_first
+    lock.release(keep=300)
+    assert claim_state_of(hold).written_operation == 2
+    assert client.inspect("x").acquisition_id == "kept"
 
 
 def test_holds_stay_on_a_full_etcd_and_move_once_it_has_room(

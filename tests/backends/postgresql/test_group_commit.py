@@ -414,11 +414,11 @@ def test_a_lease_does_not_expire_while_its_release_is_queued(new_service: NewSer
     service = new_service(ttl=6)
     permit = fencedlock.Semaphore("permits", 2, client=service.client).permit()
     permit.acquire()
-    hold = permit._handle.own_hold()
+    first_deadline = permit._handle.own_hold().deadline
 
     def serve_other_callers() -> bool:
         service.pool.responded_at = now_seconds()
-        return release.done() or now_seconds() > hold.deadline + 1
+        return release.done() or now_seconds() > first_deadline + 1
 
     with service.busy():
         release = service.queue(permit.release)

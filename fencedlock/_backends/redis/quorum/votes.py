@@ -174,6 +174,8 @@ class Vote:
         if isinstance(response, Renewed):
             self.claim.granted((grant[0], response.deadline, False, False))
             self.run_id = run_id
+        elif self.ended:
+            pass  # The release may have arrived first, so only its response counts.
         elif self.lifts_to or grant[0] != hold.token:
             pass  # The server knows the hold by another token, which the next renewal will use.
         elif hold.deadline > now and self.run_id == run_id:
