@@ -4,6 +4,10 @@ A loop can have far more tasks than there are threads, so requests queue up insi
 queue must not reorder fair claims, delay releases, or keep a task beyond its timeout while a server
 is down. Each server therefore has its own threads (a *lane*), and the tasks that wait for the same
 lock send their requests in turn.
+
+If the backend allows it, the task whose turn it is on a shared lock takes the next tasks along as
+its *riders*. One thread sends them all, so their order stays and the other threads remain free. A
+rider keeps its turn until it has a response, so a failure of that request needs no undo.
 """
 
 from __future__ import annotations
@@ -15,7 +19,9 @@ import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Executor, Future
-from typing import Any, TypeVar
+from contextlib import suppress
+from itertools import islice
+from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._core.backend import Backend, Listener
 from fencedlock._core.claims import BoundLock, Claim, Hold
@@ -34,12 +40,13 @@ from fencedlock._platform.threads import service_executor
 from fencedlock.errors import BackendUnavailableError
 
 _T = TypeVar("_T")
+_Responses: TypeAlias = dict[Claim, ClaimResponse]
 
 THREADS_PER_POOL = 8
 """The most lock requests, and the most releases, that an event loop has in progress on one server.
 
-Each acquisition needs a release, so the smaller pool would limit both. This is also the most tasks
-that can share a commit on PostgreSQL. The threads start only when they are needed.
+Each acquisition needs a release, so the smaller pool would limit both. This is also the most
+requests that can share a commit on PostgreSQL. The threads start only when they are needed.
 """
 
 
@@ -91,6 +98,19 @@ class _Lane:
         return error
 
 
+class Turn:
+    """The place of a fair claim among the tasks that request its lock. Only the loop uses it."""
+
+    def __init__(self, claim: Claim, *, may_ride: bool) -> None:
+        self.claim = claim
+        self.may_ride = may_ride
+        self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when the task may send its request, or has got its response as a rider."""
+        self.ride: asyncio.Future[None] | None = None
+        """Set while another task's request has the claim, and done when that request has ended."""
+        self.response: ClaimResponse | None = None
+
+
 class _Contenders:
     """The state shared by the tasks of one event loop that request the same lock.
 
@@ -98,28 +118,64 @@ class _Contenders:
     """
 
     def __init__(self) -> None:
-        self._turns: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+        self._turns: OrderedDict[Turn, None] = OrderedDict()
         """Orders fair claims, which the threads would otherwise send in any order."""
         self._busy_at: dict[str, float] = {}
         """When the lock was last found busy, for each permit request (as a string)."""
 
-    def join(self) -> asyncio.Future[None]:
-        """Return a future that is done when it is the caller's turn to send a request."""
-        turn = asyncio.get_running_loop().create_future()
+    def join(self, turn: Turn) -> None:
+        """Add a turn behind all others."""
         self._turns[turn] = None
         self._begin_turn()
-        return turn
 
-    def leave(self, turn: asyncio.Future[None]) -> None:
+    def leave(self, turn: Turn) -> None:
         """End a turn, or give up waiting for it."""
         del self._turns[turn]
-        if not turn.get_loop().is_closed():  # The task may be getting garbage-collected.
+        if not turn.ready.get_loop().is_closed():  # The task may be getting garbage-collected.
             self._begin_turn()
 
     def _begin_turn(self) -> None:
         first = next(iter(self._turns), None)
-        if first is not None and not first.done():
-            first.set_result(None)
+        if first is not None and first.ride is None and not first.ready.done():
+            first.ready.set_result(None)
+
+    def riders_of(self, carrier: Turn, most: int) -> list[Turn]:
+        """Return the turns that can share the carrier's request, if the carrier is the first."""
+        if not (carrier.may_ride and carrier.ready.done()):
+            return []
+        now = now_seconds()
+        riders = []
+        for turn in islice(self._turns, 1, 1 + most):
+            # A rider waits for the end of the request, whose timeout is that of the carrier.
+            give_up_at = turn.claim.give_up_at
+            has_time = give_up_at > now and give_up_at >= carrier.claim.give_up_at
+            if not turn.may_ride or turn.ready.done() or not has_time:
+                break
+            riders.append(turn)
+        return riders
+
+    def begin_ride(self, riders: Sequence[Turn], request: Future[_Responses]) -> None:
+        """Keep the riders from sending a request until this one has ended in its thread."""
+        loop = asyncio.get_running_loop()
+        ride: asyncio.Future[None] = loop.create_future()
+
+        def end_ride(request: Future[_Responses]) -> None:
+            has_failed = request.cancelled() or request.exception() is not None
+            for rider in riders:
+                rider.ride = None
+                rider.response = None if has_failed else request.result().get(rider.claim)
+                if rider.response is not None:
+                    rider.ready.set_result(None)
+            ride.set_result(None)
+            self._begin_turn()
+
+        def end_ride_soon(request: Future[_Responses]) -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                loop.call_soon_threadsafe(end_ride, request)
+
+        request.add_done_callback(end_ride_soon)
+        for rider in riders:
+            rider.ride = ride
 
     def record(self, claim: Claim, response: ClaimResponse) -> None:
         """Remember whether the response shows that the lock is busy for claims like this one."""
@@ -173,25 +229,44 @@ class ThreadCalls:
         await self._in_thread(self._backend.listen, listener, timeout_seconds)
 
     async def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        if not (claim.blocking and claim.fair):
-            return await self._acquire(claim, join, timeout_seconds)
-        began_at = now_seconds()
+        most_riders = self._backend.claims_per_request - 1
+        shares_requests = most_riders > 0 and claim.shared is not None
+        # The server keeps the order of its queue, so the polls of those claims can share a commit.
+        if not (claim.blocking and claim.fair) or (shares_requests and claim.has_queued):
+            return await self._acquire(claim, [], join, timeout_seconds)
         contenders = self._contenders_for(claim)
-        turn = contenders.join()
+        turn = Turn(claim, may_ride=shares_requests and join)
+        contenders.join(turn)
         try:
-            while not turn.done():
-                left = claim.give_up_at - now_seconds()
-                if contenders.may_give_up(claim, began_at):
-                    return Busy()
-                if left <= 0:
-                    break
-                asked_at = now_seconds()
-                await asyncio.wait((turn,), timeout=min(timeout_seconds, left))
-                if not turn.done():
-                    self._lane(claim.bound).raise_if_unresponsive(asked_at)
-            return await self._acquire(claim, join, timeout_seconds)
+            response = await self._wait_for_turn(contenders, turn, timeout_seconds)
+            if response is not None:
+                return response
+            riders = contenders.riders_of(turn, most_riders)
+            return await self._acquire(claim, riders, join, timeout_seconds)
         finally:
             contenders.leave(turn)
+
+    async def _wait_for_turn(
+        self, contenders: _Contenders, turn: Turn, timeout_seconds: float
+    ) -> ClaimResponse | None:
+        """Return None when the claim has to send a request, or a response if it needs none."""
+        claim = turn.claim
+        began_at = now_seconds()
+        while not turn.ready.done():
+            left = claim.give_up_at - now_seconds()
+            if contenders.may_give_up(claim, began_at):
+                return Busy()
+            if left <= 0:
+                break
+            asked_at = now_seconds()
+            await asyncio.wait((turn.ready,), timeout=min(timeout_seconds, left))
+            if turn.ready.done():
+                break
+            while turn.ride is not None:  # A claim has only one request at a time.
+                await asyncio.wait((turn.ride,))
+            if turn.response is None:
+                self._lane(claim.bound).raise_if_unresponsive(asked_at)
+        return turn.response
 
     def _contenders_for(self, claim: Claim) -> _Contenders:
         name = claim.bound.name
@@ -203,28 +278,38 @@ class ThreadCalls:
     def threads_of(self, bound: BoundLock) -> Executor:
         return self._lane(bound).request_threads
 
-    async def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+    async def _acquire(
+        self, claim: Claim, riders: Sequence[Turn], join: bool, timeout_seconds: float
+    ) -> ClaimResponse:
         asked_at = now_seconds()
         lane = self._lane(claim.bound)
         contenders = self._contenders_for(claim)
+        claims = [claim, *[rider.claim for rider in riders]]
 
-        def send(seconds: float) -> ClaimResponse:
+        def send(seconds: float) -> _Responses:
             if contenders.may_give_up(claim, asked_at):
-                return Busy()
-            response = claim.bound.acquire(claim, join, seconds)
+                return {claim: Busy()}
+            responses = self._backend.acquire_some(claims, join, seconds)
             lane.record_response()
-            contenders.record(claim, response)
-            return response
+            for each, response in responses.items():
+                contenders.record(each, response)
+            return responses
 
-        return await self._in_lane(lane, claim, send, timeout_seconds)
+        request = self._begin_request(lane, claims, send, timeout_seconds)
+        if riders:
+            contenders.begin_ride(riders, request)
+        responses = await self._wait_for_response(lane, claim, request)
+        return responses[claim]
 
-    async def _in_lane(
-        self, lane: _Lane, claim: Claim, send: Callable[[float], _T], timeout_seconds: float
-    ) -> _T:
-        """Send a request for a claim, unless the server fails while it waits for a thread.
+    def _begin_request(
+        self, lane: _Lane, claims: list[Claim], send: Callable[[float], _T], timeout_seconds: float
+    ) -> Future[_T]:
+        """Send a request for these claims, unless the server fails while it waits for a thread.
 
-        ``send`` gets the timeout that is left by then, and must tell the lane about its response.
+        ``send`` gets the timeout that the first claim has left by then, and must tell the lane
+        about its response.
         """
+        claim = claims[0]
         asked_at = now_seconds()
 
         def send_in_time() -> _T:
@@ -242,13 +327,21 @@ class ThreadCalls:
                     lane.record_failure(error)
                 raise
 
+        def forget(_request: object) -> None:
+            for each in claims:
+                self._requests.pop(each, None)
+
         request = self._submit(send_in_time, threads=lane.request_threads)
-        self._requests[claim] = request
-        request.add_done_callback(lambda _: self._requests.pop(claim, None))
-        response: asyncio.Future[_T] = asyncio.wrap_future(request)
+        self._requests.update(dict.fromkeys(claims, request))
+        request.add_done_callback(forget)
+        return request
+
+    async def _wait_for_response(self, lane: _Lane, claim: Claim, request: Future[_T]) -> _T:
+        """Return the result of a request that has just begun, or cancel it if it gets no thread."""
+        response = asyncio.wrap_future(request)
         try:
             if claim.give_up_at != math.inf:
-                seconds = seconds_until(claim.give_up_at, asked_at, math.inf)
+                seconds = seconds_until(claim.give_up_at, now_seconds(), math.inf)
                 patience = Patience(seconds, lambda: lane.responded_at, claim)
                 while not response.done() and (seconds := patience.next_sleep()):
                     await asyncio.wait((response,), timeout=seconds)

@@ -16,6 +16,7 @@ from fencedlock._backends.postgresql.capabilities import CAPABILITIES
 from fencedlock._backends.postgresql.diagnose import PostgreSQLDiagnosis
 from fencedlock._backends.postgresql.django import Database
 from fencedlock._backends.postgresql.errors import blocked, for_heartbeat
+from fencedlock._backends.postgresql.group_commit import MAX_PER_NAME
 from fencedlock._backends.postgresql.keys import full_name
 from fencedlock._backends.postgresql.lock import PostgreSQLLock
 from fencedlock._backends.postgresql.polling import Pollers
@@ -52,6 +53,7 @@ class PostgreSQLBackend(Backend):
         STOPPED_CLOCK,
     )
     renewals_per_round_trip: int | None = CHUNK
+    claims_per_request: int = MAX_PER_NAME
 
     def __init__(self, own: Settings, settings: BackendSettings, contact: Contact) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds
@@ -71,6 +73,11 @@ class PostgreSQLBackend(Backend):
 
     def may_be_awaited(self, claim: Claim) -> bool:
         return _bound(claim).may_be_awaited(claim)
+
+    def acquire_some(
+        self, claims: Sequence[Claim], join: bool, timeout_seconds: float
+    ) -> dict[Claim, ClaimResponse]:
+        return _bound(claims[0]).acquire_some(claims, join, timeout_seconds)
 
     # --- the operations on many locks
 

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from urllib.parse import unquote
 
 from fencedlock._backends.postgresql import errors
+from fencedlock._backends.postgresql.group_commit import NOT_RUN
 from fencedlock._backends.postgresql.keys import escaped, full_name, key_of
 from fencedlock._backends.postgresql.open_checks import (
     LockId,
@@ -21,7 +22,7 @@ from fencedlock._backends.postgresql.open_checks import (
     checked_through_any_client,
 )
 from fencedlock._backends.postgresql.polling import Poller, Pollers
-from fencedlock._backends.postgresql.requests import Operation, Reply, Statements
+from fencedlock._backends.postgresql.requests import Operation, Reply, SharedStep, Statements
 from fencedlock._backends.postgresql.server import WITH_SESSION, Server
 from fencedlock._backends.postgresql.unconfirmed import UnconfirmedReleases
 from fencedlock._core.claims import Claim, Hold
@@ -46,7 +47,7 @@ from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._platform.threads import interpreter_ends
 from fencedlock._platform.waits import sleep
-from fencedlock.errors import BackendError
+from fencedlock.errors import BackendError, FencedLockError
 
 MIN_RECHECK_SECONDS = 0.01
 """The shortest delay before a waiter polls a lock whose lease is about to expire."""
@@ -121,26 +122,53 @@ class PostgreSQLLock:
     # --- acquiring
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
-        state: ClaimState = claim.backend_state
-        earlier_us = state.deadline_us
-        if claim.closed:
-            return Gone()
-        statement = partial(self._acquire_sql, claim, _mode_of(claim, join))
-        request = Operation(self.key, statement, may_notify=False)
+        return self.acquire_some([claim], join, timeout_seconds)[claim]
+
+    def acquire_some(
+        self, claims: Sequence[Claim], join: bool, timeout_seconds: float
+    ) -> dict[Claim, ClaimResponse]:
+        """See ``Backend.acquire_some``."""
+        first = claims[0]
+        earlier_us = {claim: claim.backend_state.deadline_us for claim in claims}
+        if first.closed:
+            return {first: Gone()}
         try:
-            reply = self._server.ask(request, timeout_seconds, claim=claim)
+            reply = self._server.ask(self._acquisition(claims, join), timeout_seconds, claim=first)
         except BackendError as error:
             if not was_sent(error):
-                state.settled(earlier_us)
-            if has_reason(error, "blocked") and not claim.detached:
-                return self._blocked_response(claim, error, timeout_seconds)
+                for claim in claims:
+                    claim.backend_state.settled(earlier_us[claim])
+            if has_reason(error, "blocked") and not first.detached:
+                return {first: self._blocked_response(first, error, timeout_seconds)}
             raise
-        if not reply.is_replayed:
-            state.settled(earlier_us)
-        response = self.read_claim_response(claim, reply.values[0], reply)
-        if claim.detached and isinstance(response, Gone):
+        responses = self._read_claim_responses(earlier_us, reply)
+        if first.detached and isinstance(responses[first], Gone):
             self._server.check_primary(timeout_seconds)  # An old primary may not know the secret.
-        return response
+        return responses
+
+    def _acquisition(self, claims: Sequence[Claim], join: bool) -> Operation:
+        """Return the operation that requests the lock for these claims."""
+        mode = _mode_of(claims[0], join)
+        first, *followers = [partial(self._acquire_sql, claim, mode) for claim in claims]
+        step: SharedStep | None = None
+        if claims[0].shared is not None:
+            step = "poll" if mode == "stay" else "arrive"
+        return Operation(self.key, first, may_notify=False, shared_step=step, followers=followers)
+
+    def _read_claim_responses(
+        self, earlier_us: dict[Claim, int], reply: Reply
+    ) -> dict[Claim, ClaimResponse]:
+        """Parse the reply for several claims, given the deadlines of their earlier requests."""
+        responses: dict[Claim, ClaimResponse] = {}
+        for claim, value in zip(earlier_us, reply.values, strict=True):
+            if not reply.is_replayed:
+                claim.backend_state.settled(earlier_us[claim])
+            if not responses:
+                responses[claim] = self.read_claim_response(claim, value, reply)
+            elif not value.startswith(NOT_RUN):
+                with suppress(FencedLockError):  # The claim's own request will raise the refusal.
+                    responses[claim] = self.read_claim_response(claim, value, reply)
+        return responses
 
     def keepalive_sql(self, claim: Claim, deadline_us: int) -> str:
         """Return the call that keeps a waiter's place."""
@@ -287,7 +315,8 @@ class PostgreSQLLock:
     def release(self, hold: Hold, timeout_seconds: float) -> ReleaseResponse:
         is_durable = self.needs_durable_release(hold)
         statement = partial(self.release_sql, hold, is_durable=is_durable)
-        request = Operation(self.key, statement, may_notify=not is_durable)
+        step: SharedStep | None = None if hold.claim.shared is None else "release"
+        request = Operation(self.key, statement, may_notify=not is_durable, shared_step=step)
         # A caller whose acquisition has timed out leaves a long wait to the heartbeat.
         start_by = math.inf if hold.release_deadline is None else now_seconds()
         try:

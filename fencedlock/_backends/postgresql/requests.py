@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 Statements = Callable[[int], str]
 """Returns the SQL of a request, given its deadline in µs of server time."""
 
+SharedStep = Literal["arrive", "poll", "release"]
+"""What an operation does on a shared lock. A claim *arrives* if it has no place in the queue."""
+
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """A request with one statement for one name, which may take part in a group commit.
+    """A request for one name, which may take part in a group commit.
 
     It can be used wherever :data:`Statements` can. Any thread may call ``statement``, even after
     the operation's own caller has stopped waiting.
@@ -22,6 +25,15 @@ class Operation:
     statement: Statements
     may_notify: bool
     """True if it may notify a waiter, and False if it may wait for the disk. It never does both."""
+    shared_step: SharedStep | None = None
+    """Operations on one name may share a transaction if they have the same step, but not None."""
+    followers: Sequence[Statements] = ()
+    """The same step for further claims. Each runs like a rider, and adds a value to the reply."""
+
+    @property
+    def size(self) -> int:
+        """The number of statements."""
+        return 1 + len(self.followers)
 
     def __call__(self, deadline_us: int) -> str:
         return self.statement(deadline_us)

@@ -287,7 +287,7 @@ class Server:
             until = loan.until_on(connection)
             prefix = self._prefix
             sql = prefix + statements(self.time.server_us(until))
-            group = Group(loan)
+            group = Group(loan, until)
             sql += group.gather(self.pool, connection, self.time)
             try:
                 values = connection.query(sql, until)

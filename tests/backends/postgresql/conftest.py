@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,9 @@ import pytest
 
 from tests.backends.postgresql.calls import Calls
 from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
+from tests.backends.postgresql.services import NewService, Service
 from tests.support.any_server import shared_server
+from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.servers import LockServer
 
@@ -51,3 +54,22 @@ def database(new_database: NewDatabase) -> Database:
 def calls(database: Database) -> Iterator[Calls]:
     with database.connect(prepare_threshold=None) as connection:
         yield Calls(connection)
+
+
+@pytest.fixture
+def new_service(new_database: NewDatabase, connect: Connect) -> Iterator[NewService]:
+    services = []  # They keep their locks from being garbage-collected while held.
+    with ExitStack() as stack:
+
+        def make(database: Database | None = None, **settings: Any) -> Service:
+            services.append(Service(database or new_database(), connect, stack, **settings))
+            return services[-1]
+
+        yield make
+
+
+@pytest.fixture(params=["direct", "pgbouncer"])
+def service(
+    request: pytest.FixtureRequest, new_database: NewDatabase, new_service: NewService
+) -> Service:
+    return new_service(new_database(request.param))

@@ -33,7 +33,7 @@ BEGIN
         ignored := set_config('enable_bitmapscan', 'off', true);
         ignored := set_config('plan_cache_mode', 'force_generic_plan', true);
     END IF;
-    IF current_setting('fencedlock.riding', true) = 'on' THEN
+    IF current_setting('fencedlock.riding_since', true) <> '' THEN
         patience_ms := 0;
     END IF;
     -- All operations of a request together wait for half of its time. Its client then learns that
@@ -60,24 +60,36 @@ EXCEPTION WHEN lock_not_available THEN
 END $$;
 
 -- Runs an operation that another caller has sent along with its own: see group_commit.py. Returns
--- its reply, or 'skipped' if it would have to wait or has failed. It then has no effect.
+-- its reply, or 'skipped' if it would have to wait or has failed. It then has no effect. The later
+-- operations on its name are skipped too, because they must not overtake it.
 --
 -- A request that gets no grant never shares a transaction that waits for the disk. It would keep
 -- the mutex of a busy name meanwhile, so all clients that want this name would commit in turn, and
 -- the holder's renewal would queue behind them. Rolling back this block releases the mutex.
-CREATE OR REPLACE FUNCTION fencedlock.ride_v1(p_key text, p_operation text) RETURNS text
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+--
+-- p_within_us: the operation is skipped if the earlier riders have taken longer. NULL is no limit.
+CREATE OR REPLACE FUNCTION fencedlock.ride_v1(p_key text, p_operation text, p_within_us bigint)
+RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    ignored text := set_config('fencedlock.riding', 'on', true);  -- see begin_v1
+    ignored text;
+    now_us bigint := fencedlock.now_v1();
+    since_us bigint := coalesce(
+        nullif(current_setting('fencedlock.riding_since', true), ''),
+        set_config('fencedlock.riding_since', now_us::text, true)  -- also for begin_v1
+    );
     was_durable boolean := current_setting('fencedlock.commit', true) = 'durable';
-    reply text := 'skipped';
+    skipped_keys text[] := nullif(current_setting('fencedlock.skipped', true), '');
+    reply text;
 BEGIN
-    IF current_setting('fencedlock.group', true) = 'closed' THEN
-        RETURN reply;
+    IF current_setting('fencedlock.group', true) = 'closed' OR p_key = ANY (skipped_keys) THEN
+        RETURN 'skipped';
     END IF;
-    IF pg_try_advisory_xact_lock(fencedlock.mutex_v1(p_key)) THEN
-        EXECUTE p_operation INTO reply;
+    IF now_us - since_us > p_within_us THEN
+        RAISE 'the transaction must not keep this name any longer';
+    ELSIF NOT pg_try_advisory_xact_lock(fencedlock.mutex_v1(p_key)) THEN
+        RAISE 'the operation must not wait for its name';
     END IF;
+    EXECUTE p_operation INTO reply;
     IF was_durable THEN
         IF reply ~ '^(busy|waiting|refused|gone|upgrade|late) ' THEN
             RAISE 'the operation must not wait for the disk';
@@ -92,6 +104,7 @@ EXCEPTION
         ignored := set_config('fencedlock.group', 'closed', true);
         RETURN 'skipped';
     WHEN OTHERS THEN
+        ignored := set_config('fencedlock.skipped', (skipped_keys || p_key)::text, true);
         RETURN 'skipped';
 END $$;
 

@@ -1,0 +1,294 @@
+"""The requests for one semaphore or read-write lock share a transaction, and keep their order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock._base.handle import handle_of
+from fencedlock._core.claims import Claim
+from fencedlock._runtime.loop_session import session_of
+from tests.backends.postgresql.services import NewService, Service, results
+from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE_REPLY_AND_CUT
+from tests.support.waiting import eventually, is_free
+
+SAME_NAME_US = "fencedlock._backends.postgresql.group_commit.SAME_NAME_US"
+
+
+@pytest.fixture(autouse=True)
+def _only_counts_limit_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sizes of the groups must not depend on the load of the machine."""
+    monkeypatch.setattr(SAME_NAME_US, 10**9)
+
+
+class Threads:
+    """Callers whose requests queue up in a given order while the connection is busy."""
+
+    package: Any = fencedlock
+
+    def __init__(self, service: Service) -> None:
+        self.service = service
+        self.client = service.client
+        self.client._state.listen(60)
+        self._permits: list[Any] = []
+
+    def permits(self, count: int, limit: int = 100, name: str = "x", size: int = 1) -> list[Any]:
+        semaphore = self.package.Semaphore(name, limit, client=self.client)
+        self._permits += [semaphore.permit(size) for _ in range(count)]
+        return self._permits[-count:]
+
+    def together(self, *calls: Callable[[], Any]) -> list[Future[Any]]:
+        return self.service.together(*calls)
+
+    def acquire(self, permits: list[Any]) -> list[Future[Any]]:
+        return self.together(*[permit.acquire for permit in permits])
+
+    def claims(self) -> list[Claim]:
+        """Return the claims that have no hold yet, in the order of their calls."""
+        return list(self.client._state.claims.values())
+
+    def waiters(self, count: int) -> list[str]:
+        eventually(lambda: len(self.client.inspect("x").waiters) == count)
+        return [waiter.acquisition_id for waiter in self.client.inspect("x").waiters]
+
+    def close(self) -> None:
+        self.client.close()
+
+
+class Tasks(Threads):
+    """The same for tasks. Their event loop runs in another thread."""
+
+    package = fencedlock.asyncio
+
+    def __init__(self, service: Service) -> None:
+        super().__init__(service)
+        started: Future[asyncio.AbstractEventLoop] = Future()
+        self._stopped = asyncio.Event()
+
+        async def main() -> None:
+            await session_of(self.client._state).listen(60, float("inf"))
+            started.set_result(asyncio.get_running_loop())
+            await self._stopped.wait()
+
+        self._running = service.threads.submit(asyncio.run, main())
+        self._loop = started.result(120)
+
+    def start(self, call: Callable[[], Any]) -> Future[Any]:
+        """Make a call in a new task, and return when the task has begun to wait."""
+
+        async def run() -> Any:
+            return await call()
+
+        future = asyncio.run_coroutine_threadsafe(run(), self._loop)
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), self._loop).result(60)
+        return future
+
+    def together(self, *calls: Callable[[], Any]) -> list[Future[Any]]:
+        """The first task on a name does not wait for the others, so the second is their carrier."""
+        with self.service.busy():
+            return [self.start(call) for call in calls]
+
+    def close(self) -> None:
+        self._loop.call_soon_threadsafe(self._stopped.set)
+        self._running.result(120)
+        super().close()
+
+
+@pytest.fixture(params=["threads", "tasks"])
+def callers(request: pytest.FixtureRequest, service: Service) -> Iterator[Threads]:
+    with closing(Tasks(service) if request.param == "tasks" else Threads(service)) as made:
+        yield made
+
+
+@pytest.fixture
+def threads(new_service: NewService) -> Iterator[Threads]:
+    with closing(Threads(new_service())) as made:
+        yield made
+
+
+@pytest.fixture
+def tasks(new_service: NewService) -> Iterator[Tasks]:
+    with closing(Tasks(new_service())) as made:
+        yield made
+
+
+def assert_granted_in_order(permits: list[Any]) -> None:
+    assert [permit.slot for permit in permits] == list(range(len(permits)))
+    tokens = [int(permit.token) for permit in permits]
+    assert tokens == sorted(set(tokens))
+
+
+# --- sharing
+
+
+def test_permits_share_transactions_of_a_limited_size(callers: Threads) -> None:
+    permits = callers.permits(20)
+    assert all(results(callers.acquire(permits)))
+    expected = [1, 16, 3] if isinstance(callers, Tasks) else [16, 4]
+    assert callers.service.sizes("acquire") == expected
+    assert_granted_in_order(permits)
+    claims = [handle_of(permit).own_hold().claim for permit in permits]
+    assert not any(claim.backend_state.unanswered for claim in claims)
+
+
+def test_acquisitions_and_releases_that_alternate_form_one_group_each(threads: Threads) -> None:
+    held = threads.permits(4)
+    results(threads.acquire(held))
+    calls = []
+    for old, new in zip(held, threads.permits(4), strict=True):
+        calls += [new.acquire, old.release]
+    results(threads.together(*calls))
+    assert threads.service.sizes("acquire") == [4, 4]
+    assert threads.service.sizes("release_shared")[0] == 4
+
+
+def test_the_releases_and_the_polls_of_tasks_share_transactions(tasks: Tasks) -> None:
+    service = tasks.service
+    held = tasks.permits(4, limit=4)
+    results(tasks.acquire(held))
+    waiting = tasks.acquire(tasks.permits(4, limit=4))
+    eventually(lambda: all(claim.has_queued for claim in tasks.claims()))
+    with service.busy():
+        releases = [tasks.start(permit.release) for permit in held]
+        eventually(lambda: len(service.queued_keys()) >= 4)
+        for claim in tasks.claims():
+            tasks.client._state.request_poll(claim.id)
+        eventually(lambda: len(service.queued_keys()) == 8)
+        service.link.requests.clear()
+    results([*releases, *waiting])
+    assert [count for each in service.link.requests if (count := each.count(b"ride_v1"))] == [3, 3]
+
+
+def test_groups_of_tasks_on_different_names_share_a_transaction(tasks: Tasks) -> None:
+    from fencedlock._backends.postgresql.pool import Loan
+
+    service = tasks.service
+    loan = Loan(3600)
+    by_name = [tasks.permits(4, name=name) for name in "xy"]
+    with service.busy():
+        futures = [tasks.start(permit.acquire) for permits in by_name for permit in permits]
+        eventually(lambda: len(service.queued_keys()) == 2)
+        occupied = service.threads.submit(service.pool.take, loan)  # after the two first tasks
+        eventually(lambda: len(service.pool.ordinary_queue()) == 3)
+    occupied.result(60)
+    results([futures[0], futures[4]])
+    eventually(lambda: len(service.queued_keys()) == 2)
+    service.pool.give_back(loan)
+    assert all(results(futures))
+    assert service.sizes("acquire") == [2, 6]
+    for permits in by_name:
+        assert_granted_in_order(permits)
+
+
+def test_a_slow_group_runs_no_further_operation_on_the_same_name(
+    threads: Threads, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SAME_NAME_US, 0)  # Only the first rider is in time.
+    permits = threads.permits(5)
+    assert all(results(threads.acquire(permits + threads.permits(1, name="y"))))
+    assert threads.service.sizes("acquire") == [6, 3, 1]
+    assert_granted_in_order(permits)
+
+
+# --- the order
+
+
+def test_a_semaphore_that_fills_in_the_middle_of_a_group_keeps_the_order(callers: Threads) -> None:
+    permits = callers.permits(9, limit=4)
+    futures = callers.acquire(permits)
+    assert all(results(futures[:4]))
+    assert_granted_in_order(permits[:4])
+    assert callers.waiters(5) == [claim.id for claim in callers.claims()]
+    assert 5 in callers.service.sizes("acquire")
+
+
+def test_a_small_request_does_not_overtake_a_large_one_that_was_skipped(callers: Threads) -> None:
+    permits = [callers.permits(1, limit=4, size=size)[0] for size in (1, 1, 3, 1)]
+    futures = callers.acquire(permits)
+    assert all(results(futures[:2]))
+    assert callers.waiters(2) == [claim.id for claim in callers.claims()]
+
+
+def test_readers_share_a_transaction_but_do_not_overtake_a_writer(threads: Threads) -> None:
+    book = fencedlock.RWLock("x", client=threads.client)
+    entered: list[str] = []
+
+    def visit(side: str) -> None:
+        with getattr(book, side):
+            entered.append(side)
+
+    sides = ["read", "read", "write", "read"]
+    results(threads.together(*[partial(visit, side) for side in sides]))
+    assert threads.service.sizes("acquire")[:2] == [4, 2]
+    assert entered == sides
+
+
+# --- one caller's trouble
+
+
+@pytest.mark.parametrize("fate", [LOSE_REPLY_AND_CUT, HOLD_AND_CUT])
+def test_a_group_that_is_repeated_takes_each_permit_once(fate: str, callers: Threads) -> None:
+    permits = callers.permits(5)
+    callers.service.meet_first_group_with(fate)
+    assert all(results(callers.acquire(permits)))
+    assert sorted(permit.slot for permit in permits) == list(range(5))
+    results(callers.together(*[permit.release for permit in permits]))
+    callers.service.link.deliver()
+    assert is_free(callers.client, "x")
+
+
+def test_a_refusal_reaches_only_its_own_caller(callers: Threads) -> None:
+    reader = callers.package.RWLock("x", client=callers.client).read
+    *before, last = callers.permits(3, limit=1)
+    futures = callers.acquire([*before, reader, last])
+    assert isinstance(futures[2].exception(60), fencedlock.ConfigurationError)
+    assert callers.waiters(2)
+    assert not futures[1].done()
+
+
+@pytest.mark.parametrize("position", [1, 2], ids=["carrier", "rider"])
+def test_a_cancelled_task_leaves_no_permit_and_affects_no_other(
+    position: int, tasks: Tasks
+) -> None:
+    link = tasks.service.link
+    tasks.service.meet_first_group_with(HOLD)
+    futures = tasks.acquire(tasks.permits(4))
+    link.wait_for(lambda: bool(link.held))
+    futures.pop(position).cancel()
+    eventually(lambda: any(claim.closed for claim in tasks.claims()))
+    link.deliver()
+    link.cut()
+    assert all(results(futures))
+    eventually(lambda: len(tasks.client.inspect("x").holders) == 3)
+
+
+def test_a_task_does_not_ride_with_one_that_may_wait_longer(tasks: Tasks) -> None:
+    timeouts = [900, 900, 900, 600, 900, 700]
+    permits = tasks.permits(len(timeouts))
+    pairs = zip(permits, timeouts, strict=True)
+    results(tasks.together(*[partial(each.acquire, timeout=seconds) for each, seconds in pairs]))
+    assert tasks.service.sizes("acquire") == [1, 2, 3]
+    assert_granted_in_order(permits)
+
+
+def test_riders_that_send_no_request_of_their_own_withdraw_their_permits(tasks: Tasks) -> None:
+    link = tasks.service.link
+    first, *others = tasks.permits(4)
+    tasks.service.meet_first_group_with(HOLD)
+    futures = tasks.together(first.acquire, *[partial(each.acquire, timeout=3) for each in others])
+    link.wait_for(lambda: bool(link.held))
+    link.deliver()  # The server grants the permits, but its response is lost.
+    link.switch(1)  # New connections fail.
+    link.cut()
+    for future in futures[1:]:
+        assert isinstance(future.exception(60), fencedlock.BackendUnavailableError)
+    link.switch(tasks.service.database.server.port)
+    eventually(lambda: len(tasks.client.inspect("x").holders) == 1)
