@@ -37,7 +37,7 @@ def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     raise_if_not_detachable(state, hold)
     try:
         secret = begin_detaching(state, hold, lease_seconds)
-        finish_detaching(state, hold, send_release(state, hold))
+        finish_detaching(state, hold, send_detachment(state, hold))
     except NotOwnedError:
         raise
     except BaseException:  # Interrupts: finish later. Other errors need the same cleanup.
@@ -67,6 +67,13 @@ def begin_detaching(state: ClientState, hold: Hold, lease_seconds: float) -> str
     return secret
 
 
+def send_detachment(state: ClientState, hold: Hold) -> Outcome:
+    """Send the release, and then end the renewals. A task that waits for this may never resume."""
+    outcome = send_release(state, hold)
+    forget(state, hold)
+    return outcome
+
+
 def finish_detaching(state: ClientState, hold: Hold, outcome: Outcome) -> None:
     """Record the outcome of the release that detaches a hold.
 
@@ -75,7 +82,6 @@ def finish_detaching(state: ClientState, hold: Hold, outcome: Outcome) -> None:
         BackendError: The server has refused the request, or has not responded.
     """
     assert outcome is not None, "a detached hold always gets its attempts"
-    forget(state, hold)
     if isinstance(outcome, BaseException):
         try:
             raise outcome

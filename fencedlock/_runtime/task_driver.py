@@ -14,7 +14,12 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
-from fencedlock._runtime.detaching import begin_detaching, finish_detaching, raise_if_not_detachable
+from fencedlock._runtime.detaching import (
+    begin_detaching,
+    finish_detaching,
+    raise_if_not_detachable,
+    send_detachment,
+)
 from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
 from fencedlock._runtime.loss import lock_for_on_lost
@@ -25,7 +30,6 @@ from fencedlock._runtime.releasing import (
     finish_release,
     release_in_background,
     release_lost,
-    send_release,
     send_release_in_loop,
 )
 from fencedlock._runtime.withdrawing import (
@@ -236,7 +240,7 @@ async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     try:
         secret = begin_detaching(state, hold, lease_seconds)
         finish_detaching(
-            state, hold, await session.in_thread(hold.bound, send_release, state, hold)
+            state, hold, await session.in_thread(hold.bound, send_detachment, state, hold)
         )
     except NotOwnedError:
         raise

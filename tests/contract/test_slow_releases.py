@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -16,7 +16,7 @@ import fencedlock.asyncio
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import Hold
 from fencedlock._core.responses import NotOurs, Renewed
-from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.clock import Deadline, now_seconds
 from tests.support.any_server import contract_kinds_and
 from tests.support.fixture_types import Connect, NewProxy, NewRedis
 from tests.support.proxy import LOSE, LOSE_REPLY
@@ -53,8 +53,8 @@ def acquire(way: str, client: fencedlock.Client, name: str) -> tuple[Hold, Calla
     return lock._handle.own_hold(), ends[way]
 
 
-def record_renewals(client: fencedlock.Client) -> list[object]:
-    """Return a list that collects the responses to the client's renewals."""
+def renew_by_heartbeat(client: fencedlock.Client, hold: Hold) -> object:
+    """Make the renewal of a hold due, and return the response that the heartbeat gets."""
     backend: Any = client._state.backend
     renew = backend.renew
     recorded: list[object] = []
@@ -64,8 +64,15 @@ def record_renewals(client: fencedlock.Client) -> list[object]:
         recorded.extend(responses)
         return responses
 
-    backend.renew = record
-    return recorded
+    def has_response() -> bool:
+        if not recorded:  # A renewal that was already under way may have replaced the plan.
+            client._state.scheduler.add(hold, 0.0)
+        return bool(recorded)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(backend, "renew", record)
+        eventually(has_response)
+    return recorded[0]
 
 
 @pytest.mark.on_each_server("way")
@@ -76,9 +83,7 @@ def test_a_hold_is_renewed_while_its_release_waits(
     client = connect(backend.url, ttl=600)
     hold, end = acquire(way, client, name)
     with paused_release(hold, end, is_sent=False):
-        renewals = record_renewals(client)
-        eventually(lambda: renewals or client._state.scheduler.add(hold, 0.0))
-        assert isinstance(renewals[0], Renewed)
+        assert isinstance(renew_by_heartbeat(client, hold), Renewed)
     assert not client._state.scheduler.has(hold)
     assert client.inspect(name).remaining <= 101
 
@@ -91,9 +96,7 @@ def test_a_renewal_that_arrives_after_the_release_has_no_effect(
     client = connect(backend.url, ttl=600)
     hold, end = acquire(way, client, name)
     with paused_release(hold, end, is_sent=True):
-        renewals = record_renewals(client)
-        eventually(lambda: renewals or client._state.scheduler.add(hold, 0.0))
-        assert not isinstance(renewals[0], Exception)
+        assert not isinstance(renew_by_heartbeat(client, hold), Exception)
         eventually(lambda: client._state.scheduler.next_due() > now_seconds() + 100)
     info = client.inspect(name)
     assert info.locked is (way in ("keep", "detach"))
@@ -120,8 +123,64 @@ def test_a_loss_during_the_wait_is_raised_by_the_release(
     hold, release = acquire("release", client, name)
     with pytest.raises(fencedlock.LockLostError), paused_release(hold, release, is_sent=False):
         connect(backend.url).force_release(name)
-        renewals = record_renewals(client)
-        eventually(lambda: NotOurs() in renewals or client._state.scheduler.add(hold, 0.0))
+        eventually(lambda: renew_by_heartbeat(client, hold) == NotOurs())
+
+
+def test_a_client_that_is_closing_renews_the_holds_whose_releases_it_waits_for(
+    backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fencedlock._runtime.lifecycle.CLOSE_SECONDS", 120)
+    client = connect(backend.url, ttl=600)
+    hold, release = acquire("release", client, name)
+    other_hold, _kept_alive = acquire("release", client, f"{name}/other")
+    with ThreadPoolExecutor(1) as thread, paused_release(hold, release, is_sent=False):
+        thread.submit(client.close)
+        eventually(lambda: other_hold.is_settled)
+        assert isinstance(renew_by_heartbeat(client, hold), Renewed)
+
+
+def test_the_response_to_an_owners_release_gives_a_closing_client_more_time(
+    server: RedisServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = connect(server.url, ttl=600)
+    hold, release = acquire("release", client, name)
+    is_waiting = threading.Event()
+    restarts: list[bool] = []
+
+    class RecordingDeadline(Deadline):
+        def restart(self) -> None:
+            restarts.append(hold.is_settled)
+
+    def sleep(_seconds: float) -> None:
+        is_waiting.set()
+        eventually(lambda: hold.is_settled)
+
+    monkeypatch.setattr("fencedlock._runtime.lifecycle.Deadline", lambda _: RecordingDeadline(120))
+    monkeypatch.setattr("fencedlock._runtime.lifecycle.sleep", sleep)
+    with ThreadPoolExecutor(1) as thread, paused_release(hold, release, is_sent=False):
+        thread.submit(client.close)
+        assert is_waiting.wait(60)
+    assert restarts == [True]
+
+
+def test_a_failed_detachment_is_not_renewed_although_its_task_never_resumes(
+    server: RedisServer, proxy: NewProxy, connect: Connect, name: str
+) -> None:
+    wire = proxy(server)
+    client = connect(wire.url, ttl=600, socket_timeout=1)
+    lock = fencedlock.asyncio.Lock(name, client=client)
+    wire.rule = lambda request: LOSE if wire.is_call(request, "leave") else None
+
+    async def begin_detaching() -> asyncio.Task[str]:
+        await lock.acquire()
+        detaching = asyncio.ensure_future(lock.detach())
+        await asyncio.sleep(0)
+        return detaching
+
+    with asyncio.Runner() as runner:
+        detaching = runner.run(begin_detaching())
+        eventually(lambda: not client._state.scheduler.holds())
+        assert not detaching.done()
 
 
 def test_a_depth_that_changes_just_before_the_release_is_not_sent_afterwards(
@@ -148,7 +207,7 @@ def test_a_lease_expires_if_its_release_is_stuck_in_a_stopped_event_loop(
         wire.rule = lambda request: LOSE if wire.is_call(request, "release") else None
         lock.release()
 
-    with closing(asyncio.Runner()) as runner:
+    with asyncio.Runner() as runner:
         runner.run(release_without_waiting())
         eventually(lambda: is_free(observer, name))
         wire.rule = lambda _request: None

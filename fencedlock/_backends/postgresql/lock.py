@@ -317,10 +317,8 @@ class PostgreSQLLock:
         statement = partial(self.release_sql, hold, is_durable=is_durable)
         step: SharedStep | None = None if hold.claim.shared is None else "release"
         request = Operation(self.key, statement, may_notify=not is_durable, shared_step=step)
-        # A caller whose acquisition has timed out leaves a long wait to the heartbeat.
-        start_by = math.inf if hold.release_deadline is None else now_seconds()
         try:
-            reply = self._server.ask(request, timeout_seconds, start_by=start_by)
+            reply = self._server.ask(request, timeout_seconds, start_by=_release_start_by(hold))
         except BackendError as error:
             # Only detach() passes its error on to the caller.
             if hold.is_detached or not has_reason(error, "blocked"):
@@ -478,6 +476,15 @@ def _holder_of(row: dict[str, Any], now_us: int) -> Holder:
         remaining=(row["until_us"] - now_us) / 1e6,
         since=row["since_us"] / 1e6,
     )
+
+
+def _release_start_by(hold: Hold) -> float:
+    """Return when an attempt to release stops waiting behind others, which may all be blocked."""
+    if hold.release_deadline is not None:  # The caller's acquisition has timed out.
+        return now_seconds()
+    if hold.is_detached:  # The heartbeat would free the lock instead.
+        return math.inf
+    return hold.deadline
 
 
 def _read_in(claim: Claim) -> int:

@@ -336,6 +336,23 @@ def test_a_lease_does_not_expire_while_its_release_is_queued(new_service: NewSer
     eventually(lambda: is_free(service.client, "permits"))
 
 
+@pytest.mark.slow
+def test_a_release_does_not_wait_forever_behind_other_requests(new_service: NewService) -> None:
+    service = new_service(ttl=3)
+    (lock,) = service.locks("x")
+    lock.acquire()
+
+    def serve_other_callers() -> bool:
+        service.pool.responded_at = now_seconds()
+        return release.done()
+
+    with service.busy():
+        release = service.queue(lock.release)
+        eventually(serve_other_callers)
+        release.result()
+        eventually(lambda: service.sizes("release"))  # The heartbeat has taken over.
+
+
 def test_carriers_that_fail_do_not_extend_the_timeout_of_a_rider(new_service: NewService) -> None:
     from fencedlock._backends.postgresql.pool import Loan
     from fencedlock._backends.postgresql.requests import Operation
