@@ -264,6 +264,14 @@ def test_a_cancelled_task_leaves_no_permit_and_affects_no_other(
     link.wait_for(lambda: bool(link.held))
     futures.pop(position).cancel()
     eventually(lambda: any(claim.closed for claim in tasks.claims()))
+
+    async def count_requests() -> int:
+        for _ in range(10):  # A rider that had got its turn would send a request now.
+            await asyncio.sleep(0)
+        calls: Any = session_of(tasks.client._state).calls
+        return len(set(calls._requests.values()))
+
+    assert tasks.start(count_requests).result(60) == 1
     link.deliver()
     link.cut()
     assert all(results(futures))
