@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 from fencedlock._core.claims import Hold
-from fencedlock._core.failures import add_context
+from fencedlock._core.failures import add_context, record_deadline
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import Renewed
 from fencedlock._core.retries import pause_seconds
@@ -150,12 +150,14 @@ def _send_renewal(
     attempts = 0
     while True:
         _raise_if_forked(state, hold)
+        due_at = now_seconds() + timeout_seconds
         (response,) = state.backend.renew([hold], timeout_seconds, exact=manual)
         _raise_if_forked(state, hold)
         attempts += 1
-        if not isinstance(response, BackendUnavailableError) or now_seconds() >= deadline:
+        if not isinstance(response, BackendUnavailableError):
             break
-        if now_seconds() >= began_at + state.silence_seconds:
+        record_deadline(response, due_at)  # Otherwise a retry would look like a stall.
+        if now_seconds() >= min(deadline, began_at + state.silence_seconds):
             break
         if deadline != math.inf:
             timeout_seconds = min(timeout_seconds, state.seconds_for_claim(hold.claim, deadline))
