@@ -9,8 +9,7 @@ local MUTE_US = 60000000 -- for how long a refused notification is reported to t
 -- leading zero tells this record from that of a reconnecting waiter.
 local function keep_turn(channels, claim, floor)
   if string.sub(channels, 2, 2) == '!' then
-    call('HSET', waiters, claim, now .. ' ' .. floor .. ' 0' .. now)
-    call('PEXPIRE', waiters, QUEUE_TTL_MS)
+    set_beat(claim, now .. ' ' .. floor .. ' 0' .. now)
   end
 end
 

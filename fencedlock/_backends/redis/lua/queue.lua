@@ -115,13 +115,20 @@ local function ask_first_to_look(channels, caller)
   end
 end
 
+-- Stores a waiter's value in the hash of waiters. The queue must last at least as long as that
+-- hash, because the value of a dead waiter is deleted together with its entry in the queue.
+local function set_beat(claim, beat)
+  call('HSET', waiters, claim, beat)
+  call('PEXPIRE', waiters, QUEUE_TTL_MS)
+  call('PEXPIRE', queue, QUEUE_TTL_MS)
+end
+
 -- Records when a waiter was first found to be unsubscribed. Its next keepalive removes the record.
 -- The message reaches a subscriber that was left on a replica or another node, and grants nothing.
 local function note_if_missing(channels, place, ticket)
   local claim, left_us, since_us, _, floor, _, missed_us = waiter(place, ticket)
   if claim and left_us > 0 and not missed_us and not listens(channels, claim) then
-    call('HSET', waiters, claim, string.format('%.0f %s %s', since_us, floor, now))
-    call('PEXPIRE', waiters, QUEUE_TTL_MS)
+    set_beat(claim, string.format('%.0f %s %s', since_us, floor, now))
     ask_to_look(channels, claim)
   end
 end
