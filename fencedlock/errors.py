@@ -191,9 +191,10 @@ class AcquireTimeoutError(FencedLockError, TimeoutError):
     :meth:`Election.campaign() <fencedlock.Election.campaign>` and the decorators raise this
     exception. ``acquire()`` returns False instead.
 
-    The attributes below describe the lock just after the timeout. They are None if the lock had
-    become free by then, or if the server did not respond in time. They are also None for a
-    semaphore with a limit of 50 or more, because listing so many holders would be expensive.
+    The attributes below describe the lock just after the timeout, or up to a second earlier if it
+    has 50 or more holders and waiters. They are None if the lock had become free by then, or if the
+    server did not respond in time. They are also None for a semaphore with a limit of 50 or more,
+    because listing so many holders would be expensive.
     """
 
     holder: str | None = None
@@ -217,6 +218,8 @@ class WouldDeadlockError(FencedLockError, RuntimeError):
     - The leader of an :class:`~fencedlock.Election` campaigns in the same election.
     - A fence would wait for a guard or a transaction that the calling thread has left open.
     - A finalizer would wait in one of the library's background threads.
+    - A test waits for a value of :func:`~fencedlock.testing.one_of`, and the workers that have the
+      values wait for the test's worker.
 
     The library does not detect the following deadlocks. Pass a timeout if one of them can occur.
 

@@ -102,12 +102,13 @@ class LockInfo:
     name: str
     """The name of the lock."""
     locked: bool
-    """True if the lock is held, or is being kept unavailable by ``release(keep=...)``."""
+    """True if the lock is held, or is kept unavailable by ``release(keep=...)`` or a lock delay."""
     acquisition_id: str | None
     """The unique ID of the current acquisition, or None if the lock is free.
 
     The value is ``"kept"`` while ``release(keep=...)`` keeps the lock unavailable. ``holder`` and
-    ``token_number`` then describe the holder that released the lock.
+    ``token_number`` then describe the holder that released the lock. Similarly, the value can be
+    ``"lost"`` during a ``lock_delay``.
     """
     holder: str | None
     """The thread or task that holds the lock, or None if the lock is free.
@@ -123,13 +124,19 @@ class LockInfo:
     token_number: int | None
     """The number of the holder's fencing token, or None if the lock is free."""
     depth: int
-    """The holder's reentrancy depth, or 0 if the lock is free."""
+    """The holder's reentrancy depth, or 0 if the lock is free.
+
+    A semaphore or a read-write lock that is held always reports 1.
+    """
     remaining: float
-    """The seconds until the lease expires unless it is renewed, or 0 if the lock is free."""
+    """The seconds until the lease expires unless it is renewed, or 0 if the lock is free.
+
+    Except with ``memory://``, the time includes any ``lock_delay``.
+    """
     issued: int | None
     """The highest token that the server remembers issuing for this lock, or None.
 
-    Redis and PostgreSQL forget a lock within minutes of its release.
+    Any server can forget a lock after its release, so None does not mean that the name is new.
     """
     waiters: tuple[Waiter, ...]
     """The callers that are waiting for the lock, in order of arrival."""

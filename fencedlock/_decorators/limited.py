@@ -94,7 +94,8 @@ def limited(
 
     Raises:
         ConfigurationError: An argument is invalid, or ``name`` refers to a parameter that the
-            function does not have.
+            function does not have. ``ttl`` and ``max_hold`` are not checked until the function
+            is called.
         ConfigurationError: The client uses a quorum of Redis servers. Without ``client=``, each
             call raises the error.
         ConfigurationError: Raised by a call of the decorated function, if an argument would put a

@@ -28,10 +28,10 @@ def assert_held(name: str) -> FencingToken:
     This function needs only the lock's name. It searches every client in the process, and does not
     contact the server. The check passes in these cases:
 
-    - The current thread or task holds the lock.
+    - The current thread or task holds the lock, either side of a read-write lock, or a permit.
     - The thread that runs the current task's event loop holds the lock.
-    - Any :class:`Lock` object in this process holds the lock, because a ``Lock`` does not belong to
-      a particular thread.
+    - Any :class:`Lock` or :class:`Term` object in this process holds the lock, because these
+      objects do not belong to a particular thread.
     - The caller runs inside a generator that holds the lock through :func:`exclusive` or
       :func:`limited`.
 
@@ -39,7 +39,8 @@ def assert_held(name: str) -> FencingToken:
         name: The name of the lock.
 
     Returns:
-        The fencing token of the held lock.
+        The fencing token of the held lock. For several permits that were acquired together, a tuple
+        of their tokens.
 
     Raises:
         NotOwnedError: The caller does not hold the lock.

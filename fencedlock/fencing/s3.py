@@ -81,6 +81,7 @@ class S3Fence:
 
     Raises:
         TypeError: ``client`` is not a blocking S3 client.
+        ConfigurationError: ``timeout`` is not a valid duration.
     """
 
     def __init__(
