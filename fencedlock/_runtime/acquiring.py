@@ -568,7 +568,7 @@ def make_hold(record: HandleRecord, claim: Claim, grant: Grant) -> bool:  # noqa
     if owner.is_candidate:
         renew_after = min(renew_after, hold.next_renewal_seconds(now))
     if record.max_hold_seconds is not None:
-        hold.limit(record.max_hold_seconds, now, renew_after if is_brief else 0.0)
+        hold.limit(record.max_hold_seconds, now)
         renew_after = min(renew_after, hold.next_renewal_seconds(now))
     state.scheduler.begin(hold, renew_after, now + renew_after)
 

@@ -58,7 +58,7 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
         return False
     try:
         state.scheduler.sync_soon(hold)
-        if hold.renew_until != math.inf and hold.show_progress(now_seconds()):
+        if hold.limit_at != math.inf and hold.show_progress(now_seconds()):
             state.scheduler.add(hold, 0.0)
     except BaseException:  # Interrupts: finish later.
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from typing import Any
@@ -9,9 +10,91 @@ from typing import Any
 import pytest
 
 import fencedlock
+from fencedlock._core.claims import Hold
+from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
+
+
+def wait_until_the_lease_reaches(limit_at: float, hold: Hold) -> None:
+    """Fail if the lock is lost while its lease ends more than a twentieth before the limit."""
+    earliest = limit_at - hold.lease_seconds / 20
+    eventually(lambda: hold.deadline >= earliest or not hold.is_active())
+    assert hold.deadline >= earliest
+
+
+class TestMaxHoldDoesNotEndEarly:
+    def test_after_another_lock_of_the_client(self, client: fencedlock.Client, name: str) -> None:
+        """On etcd, the locks of a client share a lease, which may have begun a while ago."""
+        with fencedlock.Lock(f"{name}/earlier", ttl=6, client=client):
+            reused_at = now_seconds() + 0.7
+        eventually(lambda: now_seconds() > reused_at)
+        lock = fencedlock.Lock(name, max_hold=6, client=client)
+        with lock:
+            wait_until_the_lease_reaches(reused_at + 6, lock._handle.own_hold())
+
+    def test_if_the_last_renewal_has_to_be_retried(
+        self, client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        lock = fencedlock.Lock(name, ttl=6, max_hold=7, client=client)
+        renew = client._state.backend.renew
+        failed_at: list[float] = []
+
+        def fail_at_first(holds: list[Hold], timeout_seconds: float) -> object:
+            if not failed_at:
+                failed_at.append(now_seconds())
+                return [fencedlock.BackendUnavailableError("no response") for _ in holds]
+            return renew(holds, timeout_seconds)
+
+        monkeypatch.setattr(client._state.backend, "renew", fail_at_first)
+        begun = now_seconds()
+        with lock:
+            wait_until_the_lease_reaches(begun + 7, lock._handle.own_hold())
+        assert failed_at
+
+    @pytest.mark.server_independent
+    def test_after_a_failed_request_for_a_longer_lease(
+        self, client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        def refuse(holds: list[Hold], *_timeout: float, **_options: bool) -> object:
+            return [fencedlock.BackendError("refused") for _ in holds]
+
+        lock = fencedlock.Lock(name, ttl=10, max_hold=30, client=client)
+        with lock:
+            hold = lock._handle.own_hold()
+            with monkeypatch.context() as patch:
+                patch.setattr(client._state.backend, "renew", refuse)
+                with pytest.raises(fencedlock.BackendError):
+                    lock.renew(ttl=3600)
+                assert not hold.is_in_last_lease(hold.limit_at)
+            eventually(lambda: lock.remaining() > 3000)
+
+    def test_if_the_heartbeat_is_late_after_a_hand_off(
+        self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
+    ) -> None:
+        """The first lease after a hand-off can be much shorter than the lock's own."""
+        busy = connect(backend.url)
+        lock = fencedlock.Lock(name, max_hold=30, client=busy)
+        is_stuck, may_go_on = threading.Event(), threading.Event()
+
+        def block_the_heartbeat(_timeout_seconds: float) -> None:
+            is_stuck.set()
+            may_go_on.wait(60)
+
+        with fencedlock.Lock(name, client=client):
+            waiter = threading.Thread(target=lock.acquire)
+            waiter.start()
+            eventually(lambda: client.inspect(name).waiters)
+            busy._state.scheduler.clean_up("a test", block_the_heartbeat, lambda: math.inf)
+            assert is_stuck.wait(60)
+            begun = now_seconds()
+        waiter.join()
+        late_at = now_seconds() + 0.3
+        eventually(lambda: now_seconds() > late_at)
+        may_go_on.set()
+        wait_until_the_lease_reaches(begun + 30, lock._handle.own_hold())
+        lock.release()
 
 
 class TestMaxHold:
@@ -44,6 +127,19 @@ class TestMaxHold:
                 with lock:
                     time.sleep(0.01)
             lock.ensure_held()
+
+    @pytest.mark.server_independent
+    def test_a_loss_is_detected_after_a_renewal_beyond_the_limit(
+        self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
+    ) -> None:
+        lock = fencedlock.Lock(name, ttl=10, max_hold=300, client=client)
+        lock.acquire()
+        lock.renew(ttl=600)
+        connect(backend.url).force_release(name)
+        client._state.scheduler.add(lock._handle.own_hold(), 0.0)  # as after a failover
+        assert lock.lost.wait(30)
+        with pytest.raises(fencedlock.LockLostError):
+            lock.release()
 
     def test_the_time_limit_also_applies_after_a_hand_off(
         self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
