@@ -202,7 +202,11 @@ class AcquireTimeoutError(FencedLockError, TimeoutError):
     held_since: float | None = None
     """When the holder acquired the lock, as a Unix timestamp in seconds."""
     waiters: int | None = None
-    """The number of other callers that were waiting for the lock."""
+    """The number of other waiters in the server's queue.
+
+    Callers that wait inside their own process are not counted. For an ``RLock``, only one waiter of
+    each client or event loop is normally in the server's queue.
+    """
 
 
 class WouldDeadlockError(FencedLockError, RuntimeError):
