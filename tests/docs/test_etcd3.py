@@ -1,4 +1,4 @@
-"""The examples that need the etcd3 package. ``tox run -e oldest`` runs these tests."""
+"""The examples that need the etcd3 package. ``tox run -e etcd3`` runs these tests."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from tests.support.etcd_servers import EtcdServer
 def ready_client(server: EtcdServer, **settings: Any) -> Any:
     """Return an ``etcd3.client()``, or skip the test, with the reason, if the package fails."""
     if find_spec("etcd3") is None:
-        pytest.skip("etcd3 is not installed: tox run -e oldest tests with it")
+        pytest.skip("etcd3 is not installed: tox run -e etcd3 tests with it")
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # its generated code is outdated

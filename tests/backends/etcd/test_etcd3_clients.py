@@ -1,4 +1,4 @@
-"""``connect()`` with a client object of the ``etcd3`` package. Run with ``tox run -e oldest``."""
+"""``connect()`` with a client object of the ``etcd3`` package. Run with ``tox run -e etcd3``."""
 
 from __future__ import annotations
 
