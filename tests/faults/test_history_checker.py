@@ -17,8 +17,9 @@ from hypothesis import strategies as st
 
 from tests.support.generated_inputs import examples
 from tests.tools.faults import rules
-from tests.tools.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Fault, History
+from tests.tools.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Activity, Fault, History
 from tests.tools.faults.rules import RULES, Bounds, Windows
+from tests.tools.faults.shared_locks import MULTI, PARTS
 from tests.tools.faults.slow_rules import (
     BOUNDS,
     slow_deadlines,
@@ -780,3 +781,29 @@ def test_a_history_of_100000_events_is_checked_quickly() -> None:
     begun = time.process_time()
     assert rules.violations(story.history(), BOUNDS) == []
     assert time.process_time() - begun < 20
+
+
+@pytest.mark.parametrize(
+    ("lock", "delayed", "slacks", "is_excused"),
+    [
+        (MULTI, "p0", 2, True),
+        (MULTI, "p1", 2, False),
+        (MULTI, "p0", len(PARTS) + 1, False),
+        ("permits", "p0", 2, False),
+    ],
+)
+def test_only_a_multilock_on_a_delayed_link_may_be_late_for_each_lock(
+    lock: str, delayed: str, slacks: int, is_excused: bool
+) -> None:
+    story = Story()
+    returned = 1 + slacks * BOUNDS.slack_seconds
+    story.operation("p0.1/t0", "take", 1, returned, {"timeout": 0}, FAIL, lock=lock)
+    story.fault("delay", 0, 100, delayed)
+    assert ("timeouts" not in broken(story.history())) is is_excused
+
+
+def test_a_second_with_several_grants_counts_once() -> None:
+    story = Story()
+    for token, at in enumerate([10.0, 10.5, 13.0]):
+        story.hold("p0.1/t0", at, at + 0.1, at + 0.2, token)
+    assert story.history().activity == Activity(seconds=4, seconds_with_grant=2)

@@ -49,7 +49,7 @@ def main() -> int:
         "--seconds",
         type=float,
         default=60.0,
-        help="seconds per target, excluding setup and teardown (default: %(default)s)",
+        help="seconds per target, excluding setup, rests and teardown (default: %(default)s)",
     )
     parser.add_argument(
         "--seed", type=int, default=1, help="seed of all random choices (default: %(default)s)"
@@ -134,7 +134,7 @@ def main() -> int:
                 )
                 if options.model:
                     run.compare_with_model()
-                report = run.last(seconds)
+                report = run.last(seconds * (1 + target.rest_factor))
                 print(report.line(), flush=True)
                 print(f"  new names: {report.new_names.line()}", flush=True)
                 if BAD_APPLICATION in nemeses:

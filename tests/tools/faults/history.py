@@ -158,6 +158,13 @@ class Fault:
         )
 
 
+class Activity(NamedTuple):
+    """How many seconds a history lasts, and in how many of them a lock was granted."""
+
+    seconds: int
+    seconds_with_grant: int
+
+
 def process_of(who: str) -> str:
     return who.partition("/")[0]
 
@@ -270,7 +277,17 @@ class History:
     @property
     def grants(self) -> int:
         """The number of holds of locks and of shared locks."""
-        return len(self.holds) + sum(event.what == "share" for event in self.notes)
+        return len(self._grant_times())
+
+    @property
+    def activity(self) -> Activity:
+        begun_at = self.events[0].at if self.events else 0.0
+        with_grant = {int(at - begun_at) for at in self._grant_times()}
+        return Activity(int(self.ended_at - begun_at) + 1, len(with_grant))
+
+    def _grant_times(self) -> list[float]:
+        shared = [event.at for event in self.notes if event.what == "share"]
+        return [hold.granted for hold in self.holds] + shared
 
     @property
     def passed(self) -> int:

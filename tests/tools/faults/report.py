@@ -9,8 +9,8 @@ from pathlib import Path
 from tests.tools.faults.run import Report
 
 _HEADINGS = (
-    *("Target", "Locks", "Nemeses", "Faults", "Grants", "New names", "Grants after forgetting"),
-    *("Violations", "Excused overlaps", "Longest stall"),
+    *("Target", "Locks", "Violations", "Faults", "Grants", "Seconds with a grant"),
+    *("Longest stall", "Excused overlaps", "Grants after forgetting"),
 )
 
 
@@ -21,16 +21,14 @@ def write_table(reports: Sequence[Report], file: Path) -> None:
 
 
 def _row(report: Report) -> list[str]:
-    nemeses = report.nemeses
     return [
         report.target,
         "shared" if report.shared_locks else "exclusive",
-        nemeses[0] if len(nemeses) == 1 else str(len(nemeses)),
+        str(len(report.violations)),
         f"{report.faults:,}",
         f"{report.grants:,}",
-        f"{report.new_names.names:,}",
-        f"{report.new_names.after_forgetting:,}",
-        str(len(report.violations)),
-        str(report.overlaps),
+        f"{report.activity.seconds_with_grant} of {report.activity.seconds}",
         f"{report.longest_stall_seconds:.1f} s",
+        str(report.overlaps),
+        f"{report.new_names.after_forgetting:,}",
     ]

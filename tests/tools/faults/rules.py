@@ -716,7 +716,8 @@ def timeouts(history: History, bounds: Bounds) -> Found:
     """An acquire with a timeout returns in time, whatever happens.
 
     Only the time does not count in which the caller was frozen, or blocked by the application.
-    After a long stall, the caller may repeat its request (decision 42).
+    After a long stall, the caller may repeat its request (decision 42). The timeout of a MultiLock
+    limits only the wait for busy locks, so over a delayed link each of its locks may be late.
     """
     blocks = _blocks(history)
     for operation in history.operations:
@@ -729,6 +730,8 @@ def timeouts(history: History, bounds: Bounds) -> Found:
         slack_seconds = bounds.slack_seconds
         if operation.lock == MULTI:  # It tries each lock once, and may have to release them all.
             slack_seconds += 2 * len(PARTS) * bounds.round_trip_seconds
+            if _fault_seconds(history, "delay", operation.who, operation.invoked, returned):
+                slack_seconds += (len(PARTS) - 1) * bounds.slack_seconds
         late = returned - operation.invoked - timeout - slack_seconds
         if late <= 0:
             continue
@@ -999,10 +1002,15 @@ def _hitting(
 
 
 def _frozen_seconds(history: History, who: str, begun: float, ended: float) -> float:
+    return _fault_seconds(history, "freeze-client", who, begun, ended)
+
+
+def _fault_seconds(history: History, prefix: str, who: str, begun: float, ended: float) -> float:
+    """Return for how much of a period the faults whose names have this prefix hit a contender."""
     return sum(
         max(0.0, min(ended, fault.healed) - max(begun, fault.begun))
         for fault in history.faults
-        if fault.name.startswith("freeze-client") and fault.hits(who)
+        if fault.name.startswith(prefix) and fault.hits(who)
     )
 
 

@@ -28,7 +28,7 @@ from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._platform.clock import now_seconds
 from tests.support.waiting import eventually
 from tests.tools.faults import application, busy_service, hosts, new_names, planned
-from tests.tools.faults.history import NOTE, OK, History, Recorder, Violation, load
+from tests.tools.faults.history import NOTE, OK, Activity, History, Recorder, Violation, load
 from tests.tools.faults.hosts import Host
 from tests.tools.faults.nemeses import SHORT_OUTAGE, Nemesis
 from tests.tools.faults.plants import PLANTS
@@ -80,6 +80,7 @@ class Report:
     documented, may cause this.
     """
     longest_stall_seconds: float
+    activity: Activity
     new_names: new_names.Usage
     application: application.Coverage
     violations: list[Violation] = field(default_factory=list)
@@ -99,7 +100,8 @@ class Report:
             f"operations, {self.grants} grants, {self.passed} passed on, "
             f"{self.losses} lost, {self.reads} reads, {self.writes} writes, "
             f"{self.refused_writes} refused, {self.faults} faults, {self.overlaps} excused "
-            f"overlaps, stall {self.longest_stall_seconds:.2f} s, {len(self.violations)} violations"
+            f"overlaps, grants in {self.activity.seconds_with_grant} of {self.activity.seconds} s, "
+            f"stall {self.longest_stall_seconds:.2f} s, {len(self.violations)} violations"
         )
 
 
@@ -196,6 +198,26 @@ class Slot:
         return process.stdin
 
 
+class ServerMutex:
+    """Admits one fault of the servers at a time, after the rest that follows the previous one."""
+
+    def __init__(self, rest_factor: float) -> None:
+        self._rest_factor = rest_factor
+        self._mutex = threading.Lock()
+        self._entered_at = 0.0
+        self._rest_until = 0.0
+
+    def __enter__(self) -> None:
+        self._mutex.acquire()
+        time.sleep(max(0.0, self._rest_until - now_seconds()))
+        self._entered_at = now_seconds()
+
+    def __exit__(self, *_error: object) -> None:
+        fault_seconds = now_seconds() - self._entered_at
+        self._rest_until = now_seconds() + self._rest_factor * fault_seconds
+        self._mutex.release()
+
+
 class Run:
     """One run, from the start of the servers to the end of the last process."""
 
@@ -243,7 +265,7 @@ class Run:
             target.bounds = dataclasses.replace(target.bounds, round_trip_seconds=longest_seconds)
         self.replay: Replay | None = None
         """Compares what the server does with the model, if there is one."""
-        self.server_mutex = threading.Lock()
+        self.server_mutex = ServerMutex(target.rest_factor)
         """Held during a deed, so that only one at a time is done to the servers' processes."""
         self.slots: list[Slot] = []
         self._ending = threading.Event()
@@ -515,6 +537,7 @@ class Run:
             longest_stall_seconds=max(
                 (ended - begun for begun, ended, _ in stalls(history)), default=0.0
             ),
+            activity=history.activity,
             new_names=new_names.usage(history),
             application=application.coverage(history),
             violations=violations(history, self.target.bounds) + self._impossible(),

@@ -31,6 +31,8 @@ class Target(ABC):
     """The nemeses that this target supports, both generic and server-specific."""
     planned_work: tuple[Nemesis, ...] = ()
     """The operations of ``--planned``."""
+    rest_factor = 0.0
+    """After a fault of the servers, they are left alone for this many times its duration."""
     clock: WallClock | None = None
     """The adjustable wall clock of one or more servers, or None if there is no such clock."""
 

@@ -77,7 +77,8 @@ class SentinelTarget(ReplicatedTarget):
     """A Sentinel deployment, in which one master stores all locks.
 
     With ``confirmed=True``, both replicas must confirm each grant, so a failover must not break
-    mutual exclusion.
+    mutual exclusion. No lock is granted until the old master has become a replica, which takes the
+    sentinels about ten seconds. Without a rest, one such outage would follow the other.
     """
 
     nemeses = (
@@ -97,6 +98,7 @@ class SentinelTarget(ReplicatedTarget):
         self._confirmed = confirmed
         self._sentinel_settings: dict[str, int] = {}
         if confirmed:
+            self.rest_factor = 3.0
             self.nemeses = tuple(
                 replace(nemesis, breaks_exclusion=False, aftermath_leases=0)
                 for nemesis in self.nemeses
