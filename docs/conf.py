@@ -18,10 +18,12 @@ extensions = [
     "sphinx.ext.napoleon",
     "myst_parser",
     "sphinx_argparse_cli",
+    "sphinx_copybutton",
     "from_code",
     "public_api",
 ]
 html_theme = "furo"
+copybutton_exclude = ".linenos, .gp, .go"  # Leave out the prompts and the output of examples.
 autodoc_member_order = "bysource"
 autodoc_typehints = "signature"
 autoclass_content = "both"
