@@ -1,7 +1,8 @@
 """Reads the code blocks of the documentation, and runs them as a reader who pastes them would.
 
 - The Python blocks of a page are one program, in the order of the page.
-- A block whose ``:caption:`` is a file name is saved under that name before anything runs.
+- A block whose ``:caption:`` is a file name is saved under that name before anything runs. In
+  Markdown, a comment on the block's first line gives the name.
 - The ``bash`` blocks run after the program, in the same folder, except for :data:`NOT_RUN`.
 - A block with a ``:name:`` needs extra setup. A dedicated test runs the block by that name.
 
@@ -75,7 +76,7 @@ def all_pages() -> list[Path]:
 def blocks_of(page: Path) -> list[Block]:
     text = page.read_text("utf-8")
     if page.suffix == ".md":
-        return [Block(found["language"], found["code"]) for found in _MARKDOWN_BLOCK.finditer(text)]
+        return [_markdown_block(found) for found in _MARKDOWN_BLOCK.finditer(text)]
     blocks = []
     for found in _RST_BLOCK.finditer(text):
         options = dict(re.findall(r":([\w-]+): *(.*)", found["options"]))
@@ -84,6 +85,11 @@ def blocks_of(page: Path) -> list[Block]:
         code = dedent(found["code"]).strip("\n") + "\n"
         blocks.append(Block(found["language"], code, file, options.get("name", "")))
     return blocks
+
+
+def _markdown_block(found: re.Match[str]) -> Block:
+    comment = re.match(r"# (\w+\.py)\n", found["code"])
+    return Block(found["language"], found["code"], comment[1] if comment else "")
 
 
 def named_block(page: Path, name: str) -> str:

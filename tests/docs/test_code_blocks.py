@@ -104,7 +104,7 @@ def test_every_code_block_is_covered_by_a_test(name: str) -> None:
         if block.name:
             assert f'"{block.name}"' in tests, f"no test runs the block {block.name}"
         else:
-            assert block.file or block.language in ("python", "bash", "text", "mermaid"), block
+            assert block.file or block.language in ("python", "bash", "text"), block
     unmarked = re.search(
         r"^(?! *\.\. ).*::$|\.\. testcode::", page.read_text("utf-8"), re.MULTILINE
     )

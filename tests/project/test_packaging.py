@@ -68,9 +68,9 @@ def test_the_install_commands_on_the_index_page_need_no_clone(index_page: str) -
     assert "leave out `[embedded]`" in index_page
 
 
-def test_the_index_page_leaves_out_the_mermaid_diagram(index_page: str) -> None:
-    assert "mermaid" not in index_page
-    assert "rejects lower tokens.\n\nTo get this protection" in index_page
+def test_the_index_page_leaves_out_the_chart_but_names_the_losses(index_page: str) -> None:
+    assert "chart" not in index_page
+    assert "|\n\nfencedlock is slower than" in index_page
 
 
 def test_the_sdist_has_all_of_the_repository_except_the_findings(sdist: Path) -> None:
