@@ -40,10 +40,12 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+import psutil
 import redis
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._backends.redis import sentinels
 from fencedlock.compat import redis_py
 
 PATIENCE_SECONDS = 40.0
@@ -321,6 +323,25 @@ def rush(url: str, name: str) -> None:
     stop.set()
     outcomes.expect(len(kinds), "done")
     client.close()
+
+
+def connections(url: str, name: str) -> None:
+    """The child closes its copy of each connection, so that no greenlet reads the parent's data."""
+    sentinels.POLL_SECONDS = 600  # Otherwise the greenlets that listen would soon end anyway.
+    client = fencedlock.connect(url)
+    with fencedlock.Lock(name, client=client):
+        assert not fencedlock.Lock(name, client=client).acquire(timeout=0.1)  # subscribes
+    of_parent = local_ends()
+    assert of_parent
+    expect_success(fork(lambda: eventually(lambda: not local_ends() & of_parent)))
+    with fencedlock.Lock(name, client=client):
+        pass
+    client.close()
+
+
+def local_ends() -> set[object]:
+    """Return the local address of each TCP connection of this process."""
+    return {each.laddr for each in psutil.Process().net_connections("tcp") if each.raddr}
 
 
 def orphan(url: str, name: str) -> None:

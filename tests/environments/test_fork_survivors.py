@@ -86,6 +86,14 @@ def test_forks_during_requests_do_not_disturb_the_parent(start: Start, url: str)
     passes(start("rush", url))
 
 
+@each_library
+@pytest.mark.parametrize(
+    "kind", ["redis", "postgresql", "sentinel", *for_release("cluster", "quorum")]
+)
+def test_a_child_closes_its_copies_of_the_connections(start: Start, url: str) -> None:
+    passes(start("connections", url))
+
+
 @pytest.mark.slow
 @each_library
 @each_topology

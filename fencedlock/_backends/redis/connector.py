@@ -249,7 +249,7 @@ class Connector:
         """Stop watching for a new master, because no more connections will be opened."""
 
     def forget(self) -> None:
-        """In a forked child, stop watching for a new master, without touching a connection."""
+        """In a forked child, stop watching for a new master, without disturbing the parent."""
 
     @property
     def where(self) -> str:
@@ -359,6 +359,16 @@ class Connector:
         )
 
 
+def open_socket(connect: Callable[[], socket.socket]) -> socket.socket:
+    """Open a socket. Raise ConnectionAbortedError in a child that was forked in the meantime."""
+    pid = os.getpid()
+    sock: socket.socket = call_interruptibly(connect, discard=methodcaller("close"))
+    if os.getpid() != pid:  # The parent goes on with this socket.
+        sock.close()
+        raise ConnectionAbortedError("the process was forked while it was connecting")
+    return sock
+
+
 def _open_bounded(
     progress: Progress,
     failed_handshake: FailedHandshake,
@@ -368,11 +378,7 @@ def _open_bounded(
     """Open a socket, and leave the rest of the timeout for the handshake of the client package."""
     began_at = now_seconds()
     give_up_at = began_at + timeout_seconds
-    pid = os.getpid()
-    sock = call_interruptibly(connect, discard=methodcaller("close"))
-    if os.getpid() != pid:  # The parent goes on with this socket.
-        sock.close()
-        raise ConnectionAbortedError("the process was forked while it was connecting")
+    sock = open_socket(connect)
     sock.settimeout(max(1e-3, give_up_at - now_seconds()))
     progress.connected(began_at)
     failed_handshake.connected()

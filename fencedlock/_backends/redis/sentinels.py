@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from functools import partial
@@ -11,9 +12,9 @@ from typing import Any, NamedTuple
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis.clients import Endpoint, RedisClient
-from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.connector import Connector, open_socket
 from fencedlock._backends.redis.errors import words_of
-from fencedlock._backends.redis.redis_py import ClientConnection, socket_of
+from fencedlock._backends.redis.redis_py import ClientConnection, socket_of, with_socket_wrapper
 from fencedlock._backends.redis.wire import Wire
 from fencedlock._core.failures import (
     as_final,
@@ -29,7 +30,7 @@ from fencedlock._platform.interrupts import make_mutex
 from fencedlock._platform.log import logger
 from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.sockets import socket_timeout_for
-from fencedlock._platform.threads import Worker
+from fencedlock._platform.threads import SharedWeakSet, Worker
 from fencedlock._platform.waits import sleep
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock.errors import (
@@ -119,6 +120,7 @@ class Sentinels:
     - ``_master``, ``_replacements``: a querying thread, under ``_mutex``.
     - ``_lower_epoch_since``: the same, but it is cleared without the mutex if no sentinel responds.
     - ``_reports``, ``_pending``: any thread, in single operations. They only affect messages.
+    - ``_sockets``: any thread that opens a connection to a sentinel, in a single operation.
     - ``_on_switch``: :meth:`report_switches_to`, while the backend is created.
     - ``_closed``: :meth:`close` and :meth:`forget`, without the mutex. It is never cleared.
     """
@@ -134,8 +136,9 @@ class Sentinels:
                 "slave_for()"
             )
         self.service_name: str = pool.service_name
+        self._sockets: SharedWeakSet[socket.socket] = SharedWeakSet()
         self._clients = [
-            _with_short_timeouts(each, package) for each in pool.sentinel_manager.sentinels
+            _own_client(each, package, self._sockets) for each in pool.sentinel_manager.sentinels
         ]
         self._contact = contact
         self._forced_host = _forced_master_host(pool.sentinel_manager)
@@ -236,8 +239,13 @@ class Sentinels:
             self._disconnect_if_closed(client)
 
     def forget(self) -> None:
-        """In a forked child, stop monitoring."""
+        """In a forked child, stop monitoring, and close the child's copies of the sockets.
+
+        A greenlet that has survived the fork would otherwise read the parent's replies.
+        """
         self._closed = True
+        for sock in self._sockets:
+            sock.close()
 
     def _disconnect_if_closed(self, client: RedisClient) -> None:
         if self._closed:
@@ -508,8 +516,19 @@ def _text(host: str | bytes) -> str:
     return host.decode() if isinstance(host, bytes) else host
 
 
-def _with_short_timeouts(sentinel: RedisClient, package: str) -> RedisClient:
-    """Return a new client for the same sentinel, with short timeouts and no retries."""
+def _own_client(
+    sentinel: RedisClient, package: str, sockets: SharedWeakSet[socket.socket]
+) -> RedisClient:
+    """Return a new client for the same sentinel, with short timeouts and no retries.
+
+    The client adds each socket that it opens to ``sockets``.
+    """
+
+    def open_and_add(connect: Callable[[], socket.socket], _timeout: float) -> socket.socket:
+        sock = open_socket(connect)
+        sockets.add(sock)
+        return sock
+
     pool = sentinel.connection_pool
     retry = import_module(f"{package}.retry").Retry(
         import_module(f"{package}.backoff").NoBackoff(), 0
@@ -522,6 +541,6 @@ def _with_short_timeouts(sentinel: RedisClient, package: str) -> RedisClient:
         "decode_responses": False,
     }
     made = import_module(f"{package}.connection").ConnectionPool(
-        connection_class=pool.connection_class, **settings
+        connection_class=with_socket_wrapper(pool.connection_class, open_and_add), **settings
     )
     return type(sentinel)(connection_pool=made)
