@@ -50,8 +50,8 @@ class TestMaxHoldDoesNotEndEarly:
         monkeypatch.setattr(client._state.backend, "renew", fail_at_first)
         begun = now_seconds()
         with lock:
+            eventually(lambda: failed_at)
             wait_until_the_lease_reaches(begun + 7, lock._handle.own_hold())
-        assert failed_at
 
     @pytest.mark.server_independent
     def test_after_a_failed_request_for_a_longer_lease(
