@@ -2,6 +2,9 @@
 
 A violation is a bug in the library or in the history checker. For long runs, use ``python -m
 tests.tools.faults``.
+
+The rules limit how late a call or a renewal may be. Other slow tests can delay a run's processes
+beyond these limits, so the slow cases run alone.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ from tests.tools.faults.targets.quorum import QuorumTarget
 from tests.tools.faults.targets.redis import RedisTarget
 from tests.tools.faults.targets.sentinel import SentinelTarget
 from tests.tools.simulation.redis_comparison import STEPS
+
+pytestmark = pytest.mark.alone
 
 SECONDS = 12.0
 NAMES = tuple(

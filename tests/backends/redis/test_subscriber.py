@@ -25,7 +25,7 @@ from tests.support.waiting import eventually, queue_up
 
 
 @pytest.mark.slow
-@pytest.mark.crowd
+@pytest.mark.alone
 def test_a_thousand_waiters_need_two_threads_and_two_connections(
     server: RedisServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
