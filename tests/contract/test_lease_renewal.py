@@ -18,12 +18,12 @@ from tests.support.proxy import LOSE, LOSE_REPLY
 def test_a_shorter_ttl_applies_even_if_the_response_is_lost(
     remote: fencedlock.Client, client: fencedlock.Client, wire: Any, name: str
 ) -> None:
-    lock = fencedlock.RLock(name, ttl=30, client=remote)
+    lock = fencedlock.RLock(name, ttl=300, client=remote)
     with lock:
         wire.rule = lambda request: LOSE_REPLY if wire.is_call(request, "renew") else None
         with pytest.raises(fencedlock.BackendUnavailableError):
-            lock.renew(ttl=2)
-        assert lock.remaining() <= 2
+            lock.renew(ttl=30)
+        assert lock.remaining() <= 30
         wire.rule = lambda request: None
 
 
