@@ -12,9 +12,13 @@ _SHARES_ROLE = (
     "SELECT count(*) > 0 FROM pg_stat_activity AS own JOIN pg_stat_activity AS other "
     "USING (datid, usesysid, backend_type) WHERE own.pid = pg_backend_pid() "
     "AND other.client_addr IS NOT DISTINCT FROM own.client_addr "
-    "AND other.application_name <> own.application_name AND other.query NOT LIKE '%fencedlock%'"
+    "AND other.application_name <> own.application_name AND other.query NOT LIKE '%fencedlock%' "
+    "AND other.query NOT IN ('', 'DISCARD ALL')"
 )
-"""Whether another program has sessions that come from the same pooler, with the same role."""
+"""Whether another program has sessions that come from the same pooler, with the same role.
+
+A session that the pooler has opened in advance, or has reset, belongs to no program.
+"""
 
 
 class PostgreSQLDiagnosis(Diagnosis):

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
-from contextlib import closing
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from typing import Any
 
 import pytest
 
+import fencedlock
 from fencedlock._cli.main import main
-from tests.backends.postgresql.databases import NewDatabase, NewPostgreSQL
+from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -60,3 +64,35 @@ def test_doctor_advises_a_separate_role_only_if_the_role_is_shared(
     assert "a role of their own" not in separate
     assert "VACUUM FULL" not in separate
     assert "a role of their own" not in findings(database.direct_url(), capfd)
+
+
+def sessions_after(database: Database, query: str) -> list[int]:
+    """Return the process ids of the idle sessions whose last statement was this one."""
+    return database.sql(
+        "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
+        " AND state = 'idle' AND query = %s",
+        [query],
+    )
+
+
+def test_a_spare_session_of_the_pooler_is_not_another_program(
+    own_server: Callable[..., Any], capfd: pytest.CaptureFixture[str]
+) -> None:
+    database = Database(own_server("pgbouncer", pgbouncer_min_pool_size="8"))
+    with fencedlock.connect(database.url()) as client:
+        client.ping()  # PgBouncer only fills a pool that has a client.
+        eventually(lambda: len(sessions_after(database, "")) >= 6)
+        report = findings(database.url(), capfd)
+        assert sessions_after(database, "")
+    assert "another program" not in report
+
+
+def test_a_session_that_the_pooler_has_reset_is_not_another_program(
+    own_server: Callable[..., Any], capfd: pytest.CaptureFixture[str]
+) -> None:
+    database = Database(own_server("pgbouncer", pgbouncer_pool_mode="session"))
+    with ExitStack() as clients:
+        for _ in range(6):
+            clients.enter_context(fencedlock.connect(database.url())).ping()
+    eventually(lambda: len(sessions_after(database, "DISCARD ALL")) >= 6)
+    assert "another program" not in findings(database.url(), capfd)
