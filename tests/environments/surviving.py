@@ -46,6 +46,7 @@ import redis
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._backends.redis import sentinels
+from fencedlock._platform.threads import Worker
 from fencedlock.compat import redis_py
 
 PATIENCE_SECONDS = 40.0
@@ -425,6 +426,30 @@ def tasks(url: str, name: str) -> None:
     loop.close()
     rival.close()
     client.close()
+
+
+def late_error(_url: str, _name: str) -> None:
+    """eventlet reports a closed socket to the greenlet that last waited for it, even much later."""
+    greenlets: list[Any] = []
+    may_end = threading.Event()
+
+    def work() -> None:
+        greenlets.append(import_module("greenlet").getcurrent())
+        may_end.wait()
+
+    def in_child() -> None:
+        may_end.set()
+        eventually(worker.ended.is_set)
+        spawn(greenlets[0].throw, import_module("eventlet.hubs").IOClosed())
+        spawn(greenlets.append, None)
+        eventually(lambda: len(greenlets) == 2)
+        assert not greenlets[0].dead
+
+    worker = Worker(work, "fencedlock-test")
+    worker.start()
+    eventually(lambda: greenlets)
+    expect_success(fork(in_child))
+    may_end.set()
 
 
 if __name__ == "__main__":

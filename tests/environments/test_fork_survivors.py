@@ -86,6 +86,12 @@ def test_forks_during_requests_do_not_disturb_the_parent(start: Start, url: str)
     passes(start("rush", url))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["eventlet"])
+def test_a_thread_that_has_ended_in_the_child_ignores_a_late_error(start: Start) -> None:
+    passes(start("late_error", "memory://"))
+
+
 @each_library
 @pytest.mark.parametrize(
     "kind", ["redis", "postgresql", "sentinel", *for_release("cluster", "quorum")]
