@@ -71,6 +71,7 @@ def test_a_small_rush_serves_each_customer_with_both_locks() -> None:
     assert output.splitlines() == ["0 of 3", "0 of 3"]
 
 
+@pytest.mark.alone
 @pytest.mark.usefixtures("_web_server")
 @pytest.mark.parametrize(
     "family", ["redis", *for_release("postgresql", "etcd", "sentinel", "cluster", "quorum")]

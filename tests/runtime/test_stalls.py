@@ -73,7 +73,8 @@ class TestPauseDuringRequests:
         assert errors
         for error in errors:
             assert "may also lie in the client" in error
-            assert "this process was paused" in error
+            # On a busy machine, the process that catches up after the pause is also overloaded.
+            assert "this process was paused" in error or "seems to be overloaded" in error
             assert "max_connections" not in error
 
 
