@@ -102,8 +102,7 @@ def _server_ids() -> tuple[int, int] | None:
 def as_server_user(*command: str | Path) -> list[str]:
     """Return a command that runs this one as the server's user, in the same process.
 
-    ``Popen(user=...)`` would not do. It forks without Python's hooks, and gRPC's own hooks then
-    abort the child now and then (seen with grpcio 1.86.1).
+    The launcher works around a rare abort of child processes in grpcio 1.86.1.
     """
     ids = _server_ids()
     launcher = [] if ids is None else [sys.executable, "-I", "-S", "-c", _LAUNCHER, *ids]
