@@ -1,0 +1,122 @@
+"""The tables for filelock and ``fcntl.flock`` in ``docs/howto/migrating.rst``.
+
+The tests run the code in the tables' cells, with the real library on the left side.
+"""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import filelock
+import pytest
+
+import fencedlock
+from tests.docs.pages import DOCS
+from tests.support.fixture_types import Connect
+
+pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
+
+
+@pytest.fixture
+def client(connect: Connect, name: str) -> fencedlock.Client:
+    return connect("memory://", namespace=name)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "cache.lock"
+
+
+def replacement_of(call: str, table: str) -> str:
+    """Return the first piece of code in the right cell of the row whose left cell has the call."""
+    page = (DOCS / "howto" / "migrating.rst").read_text("utf-8")
+    rows = page.split(f"list-table:: {table}\n")[1].split("\n.. ")[0].split("   * - ")[1:]
+    cells = [row.split("\n     - ") for row in rows]
+    (after,) = [after for before, after in cells if f"``{call}``" in before]
+    return str(re.findall(r"``(.+?)``", after)[0])
+
+
+def run_with_body(statement: str, **variables: Any) -> None:
+    """Run a statement of a table with a short timeout, and then the code that it protects."""
+    body = "\n    body()" if statement.endswith(":") else "\nbody()"
+    exec(
+        statement.replace("5", "0.01") + body,
+        {"body": partial(pytest.fail, f"{statement} ran its body without the lock"), **variables},
+    )
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "with FileLock(path, timeout=5):",
+        "with FileLock(path, blocking=False):",
+        "with lock.acquire(timeout=5):",
+        "lock.acquire(timeout=5)",
+        "lock.acquire(5)",
+        "lock.acquire(blocking=False)",
+    ],
+)
+def test_a_filelock_call_and_its_replacement_raise_if_the_lock_is_busy(
+    call: str, path: Path, client: fencedlock.Client
+) -> None:
+    with filelock.FileLock(path), pytest.raises(filelock.Timeout):
+        run_with_body(call, FileLock=filelock.FileLock, path=path, lock=filelock.FileLock(path))
+
+    lock = fencedlock.RLock("cache", client=client)
+    with fencedlock.Lock("cache", client=client), pytest.raises(TimeoutError):
+        run_with_body(replacement_of(call, "filelock"), lock=lock)
+
+
+def test_two_objects_in_one_thread_exclude_each_other_unless_they_are_rlocks(
+    path: Path, client: fencedlock.Client
+) -> None:
+    with filelock.FileLock(path), pytest.raises(filelock.Timeout):
+        filelock.FileLock(path).acquire(blocking=False)
+
+    with fencedlock.Lock("cache", client=client):
+        assert not fencedlock.Lock("cache", client=client).acquire(blocking=False)
+
+    second = fencedlock.RLock("cache", client=client)
+    with fencedlock.RLock("cache", client=client), second.within(0):
+        assert second.depth == 2
+
+
+def test_is_locked_and_its_replacement_are_true_only_for_the_holder(
+    path: Path, client: fencedlock.Client
+) -> None:
+    old_lock = filelock.FileLock(path)
+    lock = fencedlock.RLock("cache", client=client)
+    replacement = replacement_of("lock.is_locked", "filelock")
+
+    with filelock.FileLock(path), fencedlock.Lock("cache", client=client):
+        assert (old_lock.is_locked, eval(replacement, {"lock": lock})) == (False, False)
+    with old_lock, lock:
+        assert (old_lock.is_locked, eval(replacement, {"lock": lock})) == (True, True)
+
+
+@pytest.mark.parametrize(
+    "call", ["flock(file, LOCK_EX | LOCK_NB)", "flock(file, LOCK_SH | LOCK_NB)"]
+)
+def test_a_flock_call_and_its_replacement_raise_if_the_lock_is_busy(
+    call: str, path: Path, client: fencedlock.Client
+) -> None:
+    fcntl = pytest.importorskip("fcntl", reason="Windows has no flock")
+    with path.open("a") as holder, path.open("a") as file:
+        fcntl.flock(holder, fcntl.LOCK_EX)
+        with pytest.raises(BlockingIOError):
+            run_with_body(call, file=file, **vars(fcntl))
+
+    lock = fencedlock.Lock("cache", client=client)
+    rwlock = fencedlock.RWLock("index", client=client)
+    replacement = replacement_of(call, "fcntl.flock")
+    with (
+        fencedlock.Lock("cache", client=client),
+        fencedlock.RWLock("index", client=client).write,
+        ThreadPoolExecutor(1) as other_thread,  # because a writer's own thread may read
+        pytest.raises(BlockingIOError),
+    ):
+        other_thread.submit(run_with_body, replacement, lock=lock, rwlock=rwlock).result()
