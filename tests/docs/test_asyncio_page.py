@@ -1,0 +1,87 @@
+"""The two ways to combine a lock with a thread in ``docs/howto/asyncio.rst``."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from tests.docs.pages import DOCS, named_block
+from tests.support.waiting import eventually, is_free
+
+pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
+
+
+@pytest.fixture
+def client(name: str) -> Iterator[fencedlock.Client]:
+    with fencedlock.configure("memory://", namespace=name) as client:
+        yield client
+
+
+def handler_of(block: str) -> Callable[[Callable[[], None]], Coroutine[Any, Any, None]]:
+    example: dict[str, Any] = {
+        "asyncio": asyncio,
+        "fencedlock": fencedlock,
+        "Lock": fencedlock.asyncio.Lock,
+    }
+    exec(named_block(DOCS / "howto" / "asyncio.rst", block), example)
+    return example["handle_request"]  # type: ignore[no-any-return]
+
+
+@pytest.mark.parametrize(
+    ("block", "stays_locked"), [("lock-inside-thread", True), ("lock-around-thread", False)]
+)
+@pytest.mark.parametrize("at_shutdown", [False, True], ids=["cancelled", "shielded-at-shutdown"])
+def test_only_a_lock_inside_the_thread_stays_held_after_the_task_is_cancelled(
+    client: fencedlock.Client, block: str, stays_locked: bool, at_shutdown: bool
+) -> None:
+    started = threading.Event()
+    task_ended = threading.Event()
+    locked_at_each_step = []
+
+    def write_file() -> None:
+        locked_at_each_step.append(client.inspect("export").locked)
+        started.set()
+        assert task_ended.wait(60)
+        locked_at_each_step.append(client.inspect("export").locked)
+
+    async def main() -> asyncio.Task[None]:
+        task = asyncio.create_task(handler_of(block)(write_file))
+        task.add_done_callback(lambda _: task_ended.set())
+        assert await asyncio.to_thread(started.wait, 60)
+        if at_shutdown:
+            asyncio.shield(task).cancel()  # The task survives this, but not the end of run().
+        else:
+            task.cancel()
+            await asyncio.wait([task])
+        return task
+
+    assert asyncio.run(main()).cancelled()  # run() also waits for the thread
+    assert locked_at_each_step == [True, stays_locked]
+    assert is_free(client, "export")
+
+
+def test_a_waiting_thread_does_the_work_under_the_lock_after_its_task_is_cancelled(
+    client: fencedlock.Client,
+) -> None:
+    held = []
+
+    def write_file() -> None:
+        held.append(fencedlock.RLock("export").owned())
+
+    async def main() -> None:
+        async with fencedlock.asyncio.Lock("export"):
+            task = asyncio.create_task(handler_of("lock-inside-thread")(write_file))
+            await asyncio.to_thread(eventually, lambda: client.inspect("export").waiters)
+            task.cancel()
+            await asyncio.wait([task])
+            assert not held
+
+    asyncio.run(main())
+    assert held == [True]
+    assert is_free(client, "export")
