@@ -1,7 +1,8 @@
 """Which client the locks of one name use, if they were created without ``client=``.
 
 They follow the default client, but only while the name is not in use. Otherwise one thread could
-hold the lock on the old server while another thread acquires it on the new server.
+hold the lock on the old server while another thread acquires it on the new server. For the same
+reason, a name that is in use stays with a client that has been closed.
 
 The choice is made for a name, and not for a lock object, because all lock objects of one name are
 one lock. For example, ``@exclusive`` creates a new lock object for each call.
@@ -12,7 +13,7 @@ from __future__ import annotations
 import sys
 import weakref
 
-from fencedlock._client.client import Client, state_of
+from fencedlock._client.client import Client, predecessors_of, state_of
 from fencedlock._client.default import default_client, existing_default_client
 from fencedlock._core.claims import Hold
 from fencedlock._platform.process import finalizing_error, in_child, not_forked, reset_if_forked
@@ -57,11 +58,15 @@ class ClientSelector:
         default = default_client()
         with STATE_MUTEX:
             if self.client is not default and not self._is_in_use():
-                self.state = state_of(default)
-                self.client = default
+                client = self._client_for(default)
+                self.state = state_of(client)
+                self.client = client
+            assert self.client is not None
+            assert self.state is not None
             if pin is not None:
                 self.pins[pin] = None
-            assert self.client is not None
+                if self.state.closed:
+                    self.state.stay_for(self._name, self.pins)
             return self.client
 
     def covers(self, state: ClientState, hold: Hold) -> bool:
@@ -70,7 +75,7 @@ class ClientSelector:
         Only a lock that was given this client can have acquired such a hold. To reenter it would
         not exclude the locks that use the selector.
         """
-        return state is self.state or state.closed or not hold.is_active()
+        return state is self.state or state.is_ending or not hold.is_active()
 
     def has_holds(self) -> bool:
         """Return True if the name has a hold in a client that :meth:`follow` could return."""
@@ -79,20 +84,34 @@ class ClientSelector:
         return any(
             entry.holds
             for state in states
-            if not state.closed
+            if not state.is_ending
             for entry in state.entries_of(self._name)
         )
 
     def _is_in_use(self) -> bool:
-        """Return True if this process waits for the name, or holds it with a valid lease.
+        """Return True if this process waits for the name, or holds it, in the selected client."""
+        state = self.state
+        if state is None or state.is_ending:
+            return False
+        # The pins come first, because an acquisition adds its hold before it deletes its pin.
+        return bool(self.pins) or self._is_held_in(state)
+
+    def _client_for(self, default: Client) -> Client:
+        """Return the default client, or the closed predecessor in which the name is still held.
+
+        That lock was acquired with ``client=``. If its holder nested the lock in the new default
+        client, it would wait for itself.
+        """
+        for client in predecessors_of(default):
+            if self._is_held_in(state_of(client)):
+                return client
+        return default
+
+    def _is_held_in(self, state: ClientState) -> bool:
+        """Return True if the client holds the name with a valid lease.
 
         A lost hold does not count, because it excludes nobody and may never be released.
         """
-        state = self.state
-        if state is None or state.closed:
-            return False
-        if self.pins:  # first, because an acquisition adds its hold before it deletes its pin
-            return True
         entries = state.entries_of(self._name)
         holds = [hold for each in entries for hold in each.holds.copy().values()]
         return any(hold.is_active() and hold.owner.alive() for hold in holds)

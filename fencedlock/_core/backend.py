@@ -315,6 +315,10 @@ class Backend(ABC):
         """
         return
 
+    def resume(self) -> None:
+        """Undo :meth:`prepare_to_close`, because the client goes on for holds that are in use."""
+        return
+
     @abstractmethod
     def close(self, timeout_seconds: float) -> None:
         """Close all connections, and stop listening for notifications.

@@ -15,6 +15,7 @@ NOT_OURS_REASON = "the server no longer lists this process as its holder"
 EXPIRED_REASON = "its lease expired before it could be renewed"
 STEP_DOWN_REASON = "its lease could not be renewed and is about to expire"
 CLOSED_REASON = "its client was closed"
+EXITING_REASON = "the process is exiting"
 FORKED_REASON = "this process is a forked child, and the lock stays with its parent"
 HELD_TOO_LONG_REASON = "it was held for longer than max_hold, so its lease was not renewed"
 

@@ -68,11 +68,11 @@ logger: logging.LoggerAdapter[logging.Logger] = _Logger(_standard_logger)
 
 
 def warn(message: str, category: type[Warning], source: object) -> None:
-    """Issue a warning from the ``__del__`` method of ``source``, which any thread may run."""
+    """Issue a warning in a function that the ``__del__`` of ``source`` calls, in any thread."""
     if _must_not_wait():
         _queue.add(partial(_write_warning, message, category))
     else:
-        warnings.warn(message, category, stacklevel=3, source=source)
+        warnings.warn(message, category, stacklevel=4, source=source)
 
 
 def flush(deadline: Deadline | None = None) -> None:

@@ -9,6 +9,7 @@ instead, so a thread runs the whole coroutine in one step and needs no event loo
 from __future__ import annotations
 
 import math
+import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
@@ -30,9 +31,11 @@ from fencedlock._core.retries import SLOW_SECONDS, Retries, seconds_until
 from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._core.stalls import Attempt
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.threads import is_service_thread
 from fencedlock._runtime import enclosing
+from fencedlock._runtime.callbacks import is_callback_thread
 from fencedlock._runtime.cancellation import Cancellation
-from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.client_state import ClientState, all_states
 from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.local_queues import LocalQueue, inherited_grant
 from fencedlock._runtime.loss import report_owner_ended
@@ -91,6 +94,8 @@ class Acquisition(ABC):
     """What may cancel the acquisition of a thread."""
     is_nested: bool = False
     """True for a handler or finalizer that is known to have interrupted one of our calls."""
+    _closings: int | None = None
+    """How often the client had been closed when the call began, if it was. See :meth:`_admit`."""
     _previous: Claim | None = None
     _kept_alive: Claim | None = None
     """The latest claim for which keepalives were started."""
@@ -107,12 +112,33 @@ class Acquisition(ABC):
         self.state: ClientState = record.state
         owner.update_holder()
         self._owner = owner
+        if record.state.closed:
+            self._admit()
         self._detached = detached
         self._blocking = timeout_seconds > 0
         self._began_at = 0.0 if record.state.statistics is None else now_seconds()
         self._deadline = (
             math.inf if timeout_seconds == math.inf else now_seconds() + timeout_seconds
         )
+
+    def _admit(self) -> None:
+        """Raise ConfigurationError unless the closed client still serves this caller.
+
+        A name that is in use stays with a closed default client, so its other callers have to wait
+        there.
+        """
+        state = self.state
+        pins = self.record.pins
+        self._closings = state.closings
+        is_accepted = pins is not None and state.stay_for(self.record.entry.name, pins)
+        if not (is_accepted or self._holds_other_side()):
+            state.raise_if_closed()
+
+    def _holds_other_side(self) -> bool:
+        """Return True for a writer that requests the read lock, to nest it or to downgrade."""
+        writers = self.state.entries.get((self.record.entry.name, "write"))
+        hold = None if writers is None else writers.holds.get(self._owner.id)
+        return hold is not None and hold.is_active()
 
     # --- the loop
 
@@ -127,6 +153,8 @@ class Acquisition(ABC):
             self.claim = claim
             try:
                 grant = await self._get_grant(claim)
+                if self.state.closed:
+                    self.raise_if_closed()
                 if grant is not None and make_hold(self.record, claim, grant):
                     return True
                 starts_over = grant is not None or claim.closed or self._has_time()
@@ -168,11 +196,11 @@ class Acquisition(ABC):
     async def _get_grant(self, claim: Claim) -> Grant | None:
         """Wait inside the process if necessary, and then at the server. None if the claim ends."""
         state = self.state
-        # A thread that cancels, or closes the client, sets a flag and then looks for claims. This
-        # code works in the opposite order, so one of the two always sees the other.
+        # A thread that cancels, exits or closes the client sets a flag and then looks for claims.
+        # This code works in the opposite order, so one of the two always sees the other.
         state.register(claim)
-        if state.closed or self.cancel is not None:
-            self.raise_if_ended()
+        if state.closed or state.at_exit or self.cancel is not None:
+            await self._stop_if_ended(claim)
 
         if self.record.permit_request is not None:
             self._request_permits(claim, self.record.permit_request)
@@ -202,6 +230,13 @@ class Acquisition(ABC):
         if type(response) is tuple:
             return response
         return await self._wait_at_server(claim, response)
+
+    async def _stop_if_ended(self, claim: Claim) -> None:
+        """Raise an error, or never return, if a new claim must not be sent."""
+        if self.state.at_exit and must_stop_at_exit(self.record.entry.name):
+            self.state.unregister(claim)
+            await self.stop_at_exit()
+        self.raise_if_ended()
 
     async def _wait_in_backlog(self, claim: Claim, queue: LocalQueue) -> bool:
         """Wait until the claim is a member of its local queue. Return False if it ends first."""
@@ -396,6 +431,12 @@ class Acquisition(ABC):
             )
         claim.gone()
 
+    def raise_if_closed(self) -> None:
+        """Raise AcquireCancelledError if the client was closed during the acquisition."""
+        state = self.state
+        if state.is_ending or (state.closings != self._closings and not self._holds_other_side()):
+            raise_if_client_closed(state, self.record.entry.name)
+
     def _raise_if_forked(self, claim: Claim) -> None:
         """Raise BackendError in a child that has continued an acquisition of its parent."""
         state = self.state
@@ -470,6 +511,10 @@ class Acquisition(ABC):
 
         ``at_server`` is True if the claim waits for a notification from the server.
         """
+
+    @abstractmethod
+    async def stop_at_exit(self) -> None:
+        """Raise an error, or never return. See :func:`must_stop_at_exit`."""
 
     @abstractmethod
     def keep_alive(self, claim: Claim) -> None:
@@ -552,7 +597,7 @@ def make_hold(record: HandleRecord, claim: Claim, grant: Grant) -> bool:  # noqa
     owner = claim.owner
     token, deadline, abandoned, is_brief = grant
     now = now_seconds()
-    if deadline <= now or state.closed or claim.closed:
+    if deadline <= now or claim.closed:
         return False
     claim.granted(grant)
     hold = Hold(claim, token, deadline, abandoned, record.handle, entry.holds, now)
@@ -622,6 +667,42 @@ def raise_if_client_closed(state: ClientState, name: str) -> None:
             f"the acquisition of lock {name!r} was cancelled because its client was closed",
             lock=name,
         )
+
+
+def must_stop_at_exit(name: str) -> bool:
+    """Return True in a daemon thread, which must not acquire locks once the process is exiting.
+
+    The interpreter does not wait for such a thread, and an error would only print a traceback, so
+    the caller usually stops for good.
+
+    Raises:
+        AcquireCancelledError: The thread is one of ours, for which our exit handler waits.
+    """
+    if not threading.current_thread().daemon:
+        return False
+    if is_callback_thread() or is_service_thread():
+        raise exit_error(name)
+    return True
+
+
+def exit_error(name: str) -> AcquireCancelledError:
+    """Return the error for an acquisition that the exit of the process has ended."""
+    return AcquireCancelledError(
+        f"the acquisition of lock {name!r} was cancelled because the interpreter is shutting down",
+        lock=name,
+    )
+
+
+def let_callers_leases_expire() -> None:
+    """Stop renewing the holds that the caller can't release, because it stops for good.
+
+    A later exit handler that waits for such a lock would otherwise keep the process alive forever.
+    """
+    caller = current_owner()
+    for state in all_states:
+        for hold in state.active_holds():
+            if hold.owner is caller or (hold.acquirer is caller and hold.is_in_statement):
+                hold.expect_release_by(now_seconds())
 
 
 def no_such_hold(record: HandleRecord) -> NotOwnedError:

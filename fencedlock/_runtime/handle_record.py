@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sized
 
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
@@ -32,6 +33,7 @@ class HandleRecord:
         "lease_seconds",
         "max_hold_seconds",
         "permit_request",
+        "pins",
         "raise_on_release_error",
         "request_seconds",
         "state",
@@ -47,6 +49,7 @@ class HandleRecord:
         fair: bool,
         permit_request: PermitRequest | None,
         raise_on_release_error: bool,
+        pins: Sized | None,
     ) -> None:
         self.handle: weakref.ref[CallbackSource] = weakref.ref(handle)
         self.state: ClientState = entry.state
@@ -58,6 +61,8 @@ class HandleRecord:
         self.fair: bool = fair
         self.permit_request: PermitRequest | None = permit_request
         self.raise_on_release_error: bool = raise_on_release_error
+        self.pins: Sized | None = pins
+        """``ClientSelector.pins`` if the lock follows the default client, and otherwise None."""
         self.latest: Hold | None = None
         """The most recent hold that was acquired through this handle."""
         self.superseded: dict[int, Hold] = {}

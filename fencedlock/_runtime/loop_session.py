@@ -265,7 +265,7 @@ def session_of(state: ClientState) -> Session:
 
     Raises:
         RuntimeError: No event loop is running.
-        ConfigurationError: The client is closed.
+        ConfigurationError: The client is closed and holds nothing.
     """
     loop = asyncio.get_running_loop()
     if not not_forked[0]:
@@ -274,7 +274,7 @@ def session_of(state: ClientState) -> Session:
     if known is not None:
         assert isinstance(known, Session)
         return known
-    state.raise_if_closed()
+    state.raise_if_ending()
     state.close_ended_sessions()
     _close_dropped_sessions(state)
     session = Session(state, loop)

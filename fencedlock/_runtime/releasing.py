@@ -285,12 +285,17 @@ def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object])
 
 
 def release_in_bulk(
-    state: ClientState, holds: list[Hold], deadline: Deadline, fraction: float
+    state: ClientState,
+    holds: list[Hold],
+    deadline: Deadline,
+    fraction: float,
+    renew: Callable[[], None],
 ) -> None:
     """Release the holds that a closing client has on one server, many in each request.
 
     A request may take ``fraction`` of the time until the deadline, and a response restarts the
-    deadline. After an error, the heartbeat makes the second attempts before it ends.
+    deadline. ``renew`` is called after each response, for the holds that stay. After an error, the
+    heartbeat makes the second attempts.
     """
     for hold in holds:
         hold.sending_release()
@@ -303,6 +308,7 @@ def release_in_bulk(
                 _read_late_response(state, hold, response)
             holds = holds[len(responses) :]
             deadline.restart()
+            renew()
     except FencedLockError:
         for hold in holds:
             release_later(state, hold)

@@ -138,8 +138,8 @@ class Observed(Protocol):
     """The client whose statistics are recorded."""
 
     @property
-    def closed(self) -> bool:
-        """True once the client is closed."""
+    def is_ending(self) -> bool:
+        """True once the client is closed and its last hold has ended."""
 
     def active_holds(self) -> list[Hold]:
         """Return the holds that are neither lost nor released."""
@@ -333,7 +333,7 @@ class Recorder:
 
     def _is_client_gone(self) -> bool:
         client = self._client()
-        return client is None or client.closed
+        return client is None or client.is_ending
 
 
 def _first_match(patterns: tuple[str, ...], name: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NoReturn
@@ -11,7 +12,12 @@ from fencedlock._core.claims import KEPT, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import ClaimResponse
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
+from fencedlock._runtime.acquiring import (
+    Acquisition,
+    exit_error,
+    let_callers_leases_expire,
+    log_holder,
+)
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
 from fencedlock._runtime.detaching import (
@@ -54,7 +60,7 @@ def acquire(
 
     For the arguments, see :class:`Acquisition`.
     """
-    record.state.raise_if_closed()
+    record.state.raise_if_ending()
     raise_if_no_task(record.entry.name)
     return TaskAcquisition(record, owner, timeout_seconds, detached).run()
 
@@ -73,7 +79,8 @@ class TaskAcquisition(Acquisition):
         self.loop = self._session.loop_reference
 
     def raise_if_ended(self) -> None:
-        raise_if_client_closed(self.state, self.record.entry.name)
+        if self.state.closed:
+            self.raise_if_closed()
 
     def is_listening(self) -> bool:
         return self._session.listening
@@ -98,6 +105,12 @@ class TaskAcquisition(Acquisition):
     async def sleep(self, claim: Claim, seconds: float, *, at_server: bool) -> None:
         await self._wakeup.wait(seconds)
         self.raise_if_ended()
+
+    async def stop_at_exit(self) -> None:
+        if self._previous is None and not self._owner.is_candidate:
+            raise exit_error(self.record.entry.name)  # An exit handler may wait for this new call.
+        let_callers_leases_expire()
+        await asyncio.sleep(math.inf)
 
     def keep_alive(self, claim: Claim) -> None:
         self._session.keep_alive(claim)

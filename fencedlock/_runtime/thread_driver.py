@@ -21,8 +21,12 @@ from fencedlock._platform.process import finalizing_error
 from fencedlock._platform.threads import is_service_thread
 from fencedlock._platform.waits import is_main_thread
 from fencedlock._platform.wakeup import Wakeup
-from fencedlock._runtime.acquiring import Acquisition, log_holder, raise_if_client_closed
-from fencedlock._runtime.callbacks import is_callback_thread
+from fencedlock._runtime.acquiring import (
+    Acquisition,
+    let_callers_leases_expire,
+    log_holder,
+    must_stop_at_exit,
+)
 from fencedlock._runtime.cancellation import Cancellation, raise_if_cancelled, subscribers_of
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_deadlocked
@@ -37,11 +41,7 @@ from fencedlock._runtime.releasing import (
     send_release,
 )
 from fencedlock._runtime.withdrawing import displace, give_up
-from fencedlock.errors import (
-    AcquireCancelledError,
-    BackendUnavailableError,
-    WouldDeadlockError,
-)
+from fencedlock.errors import BackendUnavailableError, WouldDeadlockError
 
 FIRST_SLEEP_SECONDS = 0.1
 """The longest first sleep of a thread. Most waits end in it, so it skips two slow precautions."""
@@ -59,7 +59,7 @@ _LOST = LeaseState.LOST
 _RELEASED = LeaseState.RELEASED
 
 
-def acquire(  # noqa: C901 - the checks are inlined, because every acquisition runs them
+def acquire(
     record: HandleRecord,
     owner: Owner,
     timeout_seconds: float,
@@ -75,10 +75,6 @@ def acquire(  # noqa: C901 - the checks are inlined, because every acquisition r
     raise_if_patched_too_late()
     if sys.is_finalizing():
         raise finalizing_error(name)
-    if state.at_exit:
-        raise_if_ended(state, name, None)
-    elif state.closed:
-        state.raise_if_closed()
     if cancel is not None:
         raise_if_cancelled(cancel, name)
 
@@ -124,8 +120,12 @@ class ThreadAcquisition(Acquisition):
 
     def raise_if_ended(self) -> None:
         state = self.state
-        if self.cancel is not None or state.closed or state.at_exit:
-            raise_if_ended(state, self.record.entry.name, self.cancel)
+        if self.cancel is not None:
+            raise_if_cancelled(self.cancel, self.record.entry.name)
+        if state.at_exit and must_stop_at_exit(self.record.entry.name):
+            _block_forever()
+        if state.closed:
+            self.raise_if_closed()
 
     def is_listening(self) -> bool:
         return self.state.listening
@@ -172,6 +172,9 @@ class ThreadAcquisition(Acquisition):
             wakeup.wait(min(seconds, FIRST_SLEEP_SECONDS))
         self.raise_if_ended()
 
+    async def stop_at_exit(self) -> None:
+        _block_forever()
+
     def _plan_keepalives(self, claim: Claim) -> None:
         """Schedule the keepalives now, because a signal handler may block this thread later.
 
@@ -197,6 +200,11 @@ class ThreadAcquisition(Acquisition):
         give_up(self.state, claim, reachable=not isinstance(error, BackendUnavailableError))
 
 
+def _block_forever() -> None:
+    let_callers_leases_expire()
+    threading.Event().wait()
+
+
 def _interrupts_backend() -> bool:
     """Return True in a signal handler or finalizer that has interrupted a request of any kind."""
     frame = sys._getframe().f_back  # noqa: SLF001 - documented in spite of its underscore
@@ -205,25 +213,6 @@ def _interrupts_backend() -> bool:
             return True
         frame = frame.f_back
     return False
-
-
-def raise_if_ended(state: ClientState, name: str, cancel: Cancellation | None) -> None:
-    """Raise AcquireCancelledError if the acquisition was cancelled or the client was closed.
-
-    In a daemon thread, this blocks for ever once the interpreter is exiting. The interpreter does
-    not wait for such a thread, and an error would only print a traceback.
-    """
-    if cancel is not None:
-        raise_if_cancelled(cancel, name)
-    if state.at_exit and threading.current_thread().daemon:
-        if is_callback_thread() or is_service_thread():  # our exit handler waits for these
-            raise AcquireCancelledError(
-                f"the acquisition of lock {name!r} was cancelled because the interpreter is "
-                "shutting down",
-                lock=name,
-            )
-        threading.Event().wait()
-    raise_if_client_closed(state, name)
 
 
 def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None:

@@ -16,6 +16,7 @@ from fencedlock._core.info import LockInfo
 from fencedlock._core.shared_locks import PermitRequest
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.waits import sleep
+from fencedlock._runtime.lifecycle import close_by_force
 from fencedlock._runtime.takeover import take_over
 from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock._sync.semaphore import Permit
@@ -119,9 +120,9 @@ class Worker:
                 sleep(POLL_SECONDS)
 
     def close(self) -> None:
-        """Release everything."""
+        """Release everything, because no test is running any more."""
         if "client" in vars(self):
-            self.client.close()
+            close_by_force(state_of(self.client))
 
     # --- membership of the run
 

@@ -90,12 +90,15 @@ def test_a_lost_lock_is_reported_to_the_holder_and_its_successor(
     successor.do(following.release)
 
 
-def test_closing_the_client_releases(role: str, actor: NewActor, name: str) -> None:
+def test_a_release_after_closing_the_client_hands_the_lock_on(
+    role: str, actor: NewActor, name: str
+) -> None:
     holder, successor = actor(), actor()
     held = holder.take(role, name)
     holder.client.close()
+    assert successor.take(CONFLICTING_ROLE[role], name, timeout=0) is None
+    holder.do(held.release)
     assert not successor.get(successor.take(CONFLICTING_ROLE[role], name), "abandoned")
-    assert held is not None
 
 
 def test_a_lock_held_past_its_time_limit_is_lost(role: str, actor: NewActor, name: str) -> None:

@@ -17,6 +17,7 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import Hold
 from fencedlock._core.responses import NotOurs, Renewed
 from fencedlock._platform.clock import Deadline, now_seconds
+from fencedlock._runtime.lifecycle import close_by_force
 from tests.support.any_server import contract_kinds_and
 from tests.support.fixture_types import Connect, NewProxy, NewRedis
 from tests.support.proxy import LOSE, LOSE_REPLY
@@ -134,7 +135,7 @@ def test_a_client_that_is_closing_renews_the_holds_whose_releases_it_waits_for(
     hold, release = acquire("release", client, name)
     other_hold, _kept_alive = acquire("release", client, f"{name}/other")
     with ThreadPoolExecutor(1) as thread, paused_release(hold, release, is_sent=False):
-        thread.submit(client.close)
+        thread.submit(close_by_force, client._state)
         eventually(lambda: other_hold.is_settled)
         assert isinstance(renew_by_heartbeat(client, hold), Renewed)
 

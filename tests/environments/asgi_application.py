@@ -1,4 +1,4 @@
-"""ASGI app for test_interpreter_exit.py. Its lifespan closes the client, as the docs advise."""
+"""ASGI app for test_holders_at_exit.py. Its lifespan closes the client, as the docs advise."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 
 import fencedlock
 
-client = fencedlock.connect(os.environ["LOCK_URL"], ttl=60)
+client = fencedlock.connect(os.environ["LOCK_URL"], ttl=10)
 
 
 def work() -> None:
-    """Handle a request in a worker thread: take the lock, and hold it until it is lost."""
+    """Handle a request in a worker thread: take the lock, and work until the process ends."""
     lock = fencedlock.RLock(os.environ["LOCK_NAME"], client=client)
     with lock:
         while True:
@@ -26,7 +26,9 @@ async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         await receive()
         await send({"type": "lifespan.startup.complete"})
         await receive()
-        await asyncio.to_thread(client.close)
+        await client.aclose()
+        print("closed", flush=True)
+        await asyncio.to_thread(input)
         await send({"type": "lifespan.shutdown.complete"})
         return
     await asyncio.to_thread(work)

@@ -80,6 +80,18 @@ def keep() -> None:
     note(f"kept {lock.acquire()}")
 
 
+@app.task
+def start_thread() -> None:
+    """Start a thread that holds the lock until the process ends."""
+
+    def work() -> None:
+        with lock:
+            note("inside")
+            threading.Event().wait()
+
+    threading.Thread(target=work).start()
+
+
 @app.task(ignore_result=False)
 def fail(class_name: str) -> None:
     """Raise an error of this public class."""

@@ -148,6 +148,18 @@ def test_prefork_children_release_their_locks_at_exit(
     eventually(lambda: lock_server.leftovers(name) == set())
 
 
+@pytest.mark.slow
+def test_the_lock_of_a_running_thread_is_abandoned_when_a_prefork_child_exits(
+    lock_server: LockServer, worker: Worker, connect: Connect, name: str, tmp_path: Path
+) -> None:
+    running = worker("prefork", lock_server.url, "start_thread", 1)
+    eventually(lambda: notes(tmp_path), 60)
+    ended(running)
+    lock = fencedlock.FairLock(name, client=connect(lock_server.url))
+    with lock.within(90):
+        assert lock.abandoned
+
+
 CALLER = """
 import sys, celery, fencedlock.errors
 url, serializer, queue = sys.argv[1:]

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import signal
-import socket
 import subprocess
 import sys
 import time
@@ -16,9 +14,9 @@ import pytest
 from fencedlock._runtime.lifecycle import CLOSE_SECONDS
 from tests.environments.exiting import KINDS
 from tests.support.any_server import SLOW_POSTGRESQL
-from tests.support.fixture_types import Connect, NewServer, ServerOf
+from tests.support.fixture_types import NewServer, ServerOf
 from tests.support.programs import Program
-from tests.support.servers import LockServer, RedisServer, free_port
+from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
 
 CLIENTS = 4
@@ -121,31 +119,3 @@ def test_the_exit_handler_releases_locks_and_waits_for_starting_threads(
     running.expect("waited True")
     running.end()
     assert server.leftovers(name) == set()
-
-
-@pytest.mark.slow
-def test_close_at_asgi_shutdown_releases_a_running_requests_lock(
-    lock_server: LockServer, connect: Connect, command: Callable[..., Program], name: str
-) -> None:
-    pytest.importorskip("uvicorn")
-    port, looking = free_port(), connect(lock_server.url)
-    running = command(
-        *(sys.executable, "-m", "uvicorn", "tests.environments.asgi_application:application"),
-        *("--port", str(port), "--timeout-graceful-shutdown", "1", "--log-level", "warning"),
-        LOCK_URL=lock_server.url,
-        LOCK_NAME=name,
-    )
-
-    def request() -> socket.socket | None:
-        try:
-            return socket.create_connection(("127.0.0.1", port), 1)
-        except OSError:
-            return None  # it is still starting
-
-    with eventually(request, 60) as connection:
-        connection.sendall(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n")
-        eventually(lambda: looking.inspect(name).locked)
-        running.process.send_signal(signal.SIGTERM)
-        # Newer versions of uvicorn send the signal to themselves after everything else has ended.
-        assert running.process.wait(60) in (0, -signal.SIGTERM), running.errors
-    assert lock_server.leftovers(name) == set()

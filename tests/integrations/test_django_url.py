@@ -134,6 +134,34 @@ def test_locks_use_the_test_database_without_blocking_clone_or_drop(
     assert project.server.sql(query, [project.name]) == [(project.name,)]
 
 
+STILL_RUNNING = """
+import threading
+
+class Untidy(TestCase):
+    def test_leaving_a_thread(self):
+        inside = threading.Event()
+
+        def work():
+            with LOCK:
+                inside.set()
+                threading.Event().wait()
+
+        threading.Thread(target=work, daemon=True).start()
+        inside.wait()
+        fencedlock.default_client().close()
+"""
+
+
+@pytest.mark.slow
+def test_a_running_holder_does_not_keep_the_test_database_from_being_dropped(
+    project: Project,
+) -> None:
+    output = project.run(STILL_RUNNING, "test", "shop.models")
+    assert "lock 'orders' was lost: its client was closed" in output
+    query = "SELECT datname FROM pg_database WHERE datname = %s"
+    assert project.server.sql(query, [f"test_{project.name}"]) == []
+
+
 SPAWNED = """
 import multiprocessing
 from django.test import TransactionTestCase

@@ -58,7 +58,7 @@ def test_the_work_for_a_batch_does_not_grow_with_the_overdue_holds(
             state = client._state
             state.backend.renewals_per_round_trip = 10
             locks = due_locks(client, name, holds)
-            heartbeat = Heartbeat(state, state.scheduler, lambda *_: None)
+            heartbeat = Heartbeat(state, state.scheduler, lambda *_: None, lambda: None)
             # The first round takes all holds from the scheduler.
             calls = min(count_calls(heartbeat._do_what_is_due) for _ in range(4))
             for lock in locks:

@@ -245,7 +245,7 @@ def test_closing_a_client_with_many_locks_reports_exactly_the_lost_ones(
     lost: list[str] = []
     client = connect(url, ttl=600, on_lost=lambda lock, _reason: lost.append(lock.name))
     statistics = client.statistics()
-    locks = [fencedlock.Lock(f"{name}/{number}", client=client) for number in range(105)]
+    locks = [fencedlock.RLock(f"{name}/{number}", client=client) for number in range(105)]
     for lock in locks:
         lock.acquire()
     broken = [locks[50].name, locks[104].name]

@@ -10,6 +10,7 @@ from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._runtime.lifecycle import close_by_force
 from tests.support.waiting import eventually
 from tests.tools.faults.tasks import Loop, Task
 
@@ -80,7 +81,7 @@ class Actor:
         return self.do(getattr, handle, attribute)
 
     def close(self) -> None:
-        self.client.close()
+        close_by_force(self.client._state)  # A test may leave locks held.
         self._thread.shutdown()
         if self._loop is not None:
             self._loop.close()

@@ -206,6 +206,9 @@ class PostgreSQLBackend(Backend):
     def prepare_to_close(self) -> None:
         self._server.pool.prepare_to_close()
 
+    def resume(self) -> None:
+        self._server.pool.resume()
+
     def close(self, timeout_seconds: float) -> None:
         deadline = Deadline(timeout_seconds)
         self._unconfirmed.finish(deadline)

@@ -478,6 +478,10 @@ class Pool:
         """Treat all further requests as urgent, so that no slow request holds up the releases."""
         self._is_closing = True
 
+    def resume(self) -> None:
+        """Undo :meth:`prepare_to_close`."""
+        self._is_closing = False
+
     def close(self) -> None:
         """Close all connections, and cancel the requests that are in progress.
 

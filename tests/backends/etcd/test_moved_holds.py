@@ -395,6 +395,7 @@ def test_the_client_revokes_an_outdated_lease(
     lock.renew()
     assert old.id in leases_on(server)
     if event == "close":
+        lock.release()
         client.close()
     else:
         old.deadline = now_seconds()

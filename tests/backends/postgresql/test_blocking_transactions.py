@@ -38,7 +38,7 @@ def test_a_blocked_lock_does_not_stop_renewal_or_release_of_others(
     block: str, database: Database, connect: Connect
 ) -> None:
     client = connect(database.url(), ttl=6)
-    locks = {name: fencedlock.Lock(name, client=client) for name in "abc"}
+    locks = {name: fencedlock.RLock(name, client=client) for name in "abc"}
     for lock in locks.values():
         lock.acquire()
     with database.connect(autocommit=False) as blocker:

@@ -92,16 +92,12 @@ async def release_that_is_not_awaited(holder: Holder) -> None:
     lock.release()
 
 
-@WAYS.of("Lock", uses="Client.aclose Client.__aenter__", end=End.CLOSES)
+@WAYS.of("RLock", uses="Client.aclose Client.__aenter__", end=End.CLOSES)
 async def until_the_client_is_closed(holder: Holder) -> None:
     lock = holder.make()
     async with holder.client:
-        await asyncio.create_task(acquire(lock))  # A task that still runs would lose the lock.
+        await lock.acquire()
         await holder.work_in_task(lock)
-
-
-async def acquire(lock: fencedlock.asyncio.Lock) -> None:
-    await lock.acquire()
 
 
 @WAYS.of("RLock", end=End.KEEPS, needs=Feature.KEEP)

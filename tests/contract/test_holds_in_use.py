@@ -1,0 +1,490 @@
+"""Closing a client never takes a lock from code that may still be running."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import signal
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from typing import Any
+
+import pytest
+
+import fencedlock
+import fencedlock.asyncio
+from fencedlock import AcquireCancelledError, Client, ConfigurationError
+from fencedlock._base.handle import handle_of
+from fencedlock._core.capabilities import Feature
+from fencedlock._core.claims import Claim, Hold
+from fencedlock._runtime import lifecycle
+from fencedlock._runtime.acquiring import Acquisition
+from tests.support.actors import NewActor
+from tests.support.fixture_types import Connect
+from tests.support.logs import messages_except_pauses
+from tests.support.servers import LockServer
+from tests.support.waiting import collect_garbage, eventually, is_free, wait_for_heartbeat
+
+STILL_HELD = "the client was closed, but these locks stay held until they are released: "
+SHARED_LOCKS = pytest.mark.needs(Feature.SHARED_LOCKS)
+ROLES = ["lock", "term", *(pytest.param(each, marks=SHARED_LOCKS) for each in ("permit", "reader"))]
+
+
+def wait_until_ended(client: Client) -> None:
+    """Wait until a closed client has closed its connections, and its heartbeat has ended."""
+    eventually(lambda: client._state.has_ended)
+    assert client._state.scheduler._worker.wait(60)
+
+
+@pytest.fixture
+def default(backend: LockServer) -> Any:
+    """A default client. Whichever client has replaced it by the end of the test is closed too."""
+    with fencedlock.configure(backend.url, ttl=60) as first:
+        yield first
+    fencedlock.default_client().close()
+
+
+# --- holders
+
+
+@pytest.mark.smoke
+@pytest.mark.on_each_server("role")
+@pytest.mark.parametrize("role", ROLES)
+def test_a_holder_keeps_its_lock_until_it_releases_it(
+    role: str, actor: NewActor, client: Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    losses: list[str] = []
+    holder = actor(on_lost=lambda _lock, reason: losses.append(reason))
+    lock = holder.take(role, name)
+    hold = holder.do(handle_of(lock).own_hold)
+
+    holder.client.close()
+    holder.client.close()
+
+    assert holder.client.closed
+    assert client.inspect(name).locked
+    warnings = messages_except_pauses(caplog, logging.WARNING)
+    assert [each for each in warnings if "closed" in each] == [STILL_HELD + repr(name)]
+    assert hold.lost_event().is_set() == (role == "term")
+    if hold.deadline != float("inf"):
+        before = hold.deadline
+        holder.do(lock.renew, 700)
+        assert hold.deadline > before
+    holder.do(lock.release)
+    assert is_free(client, name)
+    wait_until_ended(holder.client)
+    eventually(lambda: losses == (["its client was closed"] if role == "term" else []))
+
+
+@pytest.mark.not_in_memory
+def test_a_closed_client_goes_on_renewing(actor: NewActor, client: Client, name: str) -> None:
+    holder = actor(ttl=6)
+    lock = holder.take("lock", name)
+    hold = holder.do(handle_of(lock).own_hold)
+    holder.client.close()
+    before = hold.deadline
+    eventually(lambda: hold.deadline > before or not hold.is_active())
+    assert client.inspect(name).token_number == hold.token
+    holder.do(lock.release)
+
+
+def test_a_holder_can_nest_and_inspect_its_lock_but_not_acquire_another(
+    actor: NewActor, name: str
+) -> None:
+    holder = actor()
+    lock = holder.take("lock", name)
+    holder.client.close()
+
+    nested = holder.take("lock", name)
+    assert holder.get(nested, "depth") == 2
+    assert holder.do(nested.locked)
+    with pytest.raises(ConfigurationError, match="closed"):
+        holder.take("lock", f"{name}/other")
+    with pytest.raises(ConfigurationError, match="closed"):
+        fencedlock.RLock(name, client=holder.client).acquire()
+    holder.do(nested.release)
+    holder.do(lock.release)
+    wait_until_ended(holder.client)
+
+
+@SHARED_LOCKS
+def test_a_writer_can_downgrade_after_the_client_is_closed(
+    actor: NewActor, client: Client, name: str
+) -> None:
+    holder = actor()
+    both = holder.make("RWLock", name)
+    holder.do(both.write.acquire)
+    holder.client.close()
+    holder.do(both.downgrade)
+    assert holder.do(both.read.owned)
+    holder.do(both.read.release)
+    assert is_free(client, name)
+
+
+@SHARED_LOCKS
+@pytest.mark.server_independent
+def test_close_does_not_cancel_a_writer_that_is_getting_the_read_lock(
+    client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    both = fencedlock.RWLock(name, client=client)
+    with both.write:
+        register = client._state.register
+
+        def register_and_close(claim: Claim) -> None:
+            register(claim)
+            client.close()
+
+        monkeypatch.setattr(client._state, "register", register_and_close)
+        with both.read:
+            assert client.closed
+
+
+@pytest.mark.parametrize("acquirer", ["the closer", "a thread that has ended"])
+@pytest.mark.parametrize("role", ["lock", pytest.param("permit", marks=SHARED_LOCKS)])
+def test_a_lock_or_permit_that_may_have_been_handed_on_stays_held(
+    role: str, acquirer: str, backend: LockServer, connect: Connect, client: Client, name: str
+) -> None:
+    leaving = connect(backend.url, ttl=60)
+    lock: Any = fencedlock.Lock(name, client=leaving)
+    if role == "permit":
+        lock = fencedlock.Semaphore(name, 1, client=leaving)
+    if acquirer == "the closer":
+        lock.acquire()
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(lock.acquire).result()
+    leaving.close()
+    assert client.inspect(name).locked
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(lock.release).result()
+    assert is_free(client, name)
+    wait_until_ended(leaving)
+
+
+@pytest.mark.server_independent
+def test_a_closed_client_ends_without_a_resource_warning_if_its_last_lock_is_dropped(
+    client: Client, name: str, recwarn: pytest.WarningsRecorder
+) -> None:
+    lock = fencedlock.Lock(name, client=client)
+    lock.acquire()
+    client.close()
+    del lock
+    collect_garbage()
+    wait_until_ended(client)
+    assert [each for each in recwarn if name in str(each.message)] == []
+
+
+# --- the closer's own locks
+
+
+def close_in_signal_handler(client: Client) -> None:
+    before = signal.signal(signal.SIGINT, lambda *_: client.close())
+    try:
+        signal.raise_signal(signal.SIGINT)
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+def in_with(client: Client, name: str, body: Callable[[], None]) -> None:
+    with fencedlock.RLock(name, client=client):
+        body()
+
+
+def in_multi_lock(client: Client, name: str, body: Callable[[], None]) -> None:
+    with fencedlock.MultiLock([fencedlock.RLock(name, client=client)]):
+        body()
+
+
+def in_exit_stack(client: Client, name: str, body: Callable[[], None]) -> None:
+    with ExitStack() as stack:
+        stack.enter_context(fencedlock.MultiLock([fencedlock.RLock(name, client=client)]))
+        body()
+
+
+def in_decorated_function(client: Client, name: str, body: Callable[[], None]) -> None:
+    fencedlock.exclusive("{name}", client=client)(lambda name: body())(name)
+
+
+def after_condition_wait(client: Client, name: str, body: Callable[[], None]) -> None:
+    condition = threading.Condition(fencedlock.RLock(name, client=client))  # type: ignore[arg-type]
+    with condition:
+        condition.wait(0)
+        body()
+
+
+def in_async_with(client: Client, name: str, body: Callable[[], None]) -> None:
+    async def main() -> None:
+        async with fencedlock.asyncio.RLock(name, client=client):
+            body()
+
+    asyncio.run(main())
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    "run",
+    [
+        in_with,
+        in_multi_lock,
+        in_exit_stack,
+        in_decorated_function,
+        after_condition_wait,
+        in_async_with,
+    ],
+)
+def test_a_with_statement_keeps_its_lock_if_its_own_thread_closes_the_client(
+    run: Any, backend: LockServer, connect: Connect, client: Client, name: str
+) -> None:
+    leaving = connect(backend.url, ttl=60)
+
+    def body() -> None:
+        close_in_signal_handler(leaving)
+        assert leaving.closed
+        assert client.inspect(name).locked
+
+    run(leaving, name, body)
+    assert is_free(client, name)
+    wait_until_ended(leaving)
+
+
+@pytest.mark.server_independent
+@pytest.mark.parametrize("run", [in_with, in_multi_lock, in_async_with])
+def test_a_statement_is_not_entered_if_a_handler_has_just_closed_the_client(
+    run: Any, client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Hold, "entered_by_statement", lambda _: client.close())
+    with pytest.raises(fencedlock.NotOwnedError):
+        run(client, name, lambda: pytest.fail("the body runs without the lock"))
+
+
+def test_the_closers_own_lock_is_released_although_another_stays(
+    actor: NewActor, client: Client, name: str
+) -> None:
+    closer = actor()
+    own = closer.take("lock", name)
+    other = fencedlock.RLock(f"{name}/other", client=closer.client)
+    other.acquire()
+    is_task = isinstance(own, fencedlock.asyncio.RLock)
+    closer.do(closer.client.aclose if is_task else closer.client.close)
+    assert is_free(client, name)
+    assert client.inspect(other.name).locked
+    other.release()
+
+
+@pytest.mark.server_independent
+def test_a_lock_that_the_closing_thread_holds_for_another_context_stays_held(
+    client: Client, name: str
+) -> None:
+    lock = fencedlock.RLock(name, client=client)
+    request = contextvars.copy_context()
+    request.run(lock.acquire)
+    client.close()
+    request.run(lock.ensure_held)
+    request.run(lock.release)
+
+
+@pytest.mark.not_in_memory
+@pytest.mark.server_independent
+@pytest.mark.parametrize("delay", ["displace", "release_some"])
+def test_leases_are_renewed_while_close_works_through_other_locks(
+    delay: str, client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first of two steps makes a renewal due, and the second records whether it was sent."""
+    kept = fencedlock.Lock(name, client=client, ttl=600)
+    kept.acquire()
+    hold = handle_of(kept).own_hold()
+    state = client._state
+    deadlines: list[float] = []
+    target: Any = lifecycle if delay == "displace" else state.backend
+    original = getattr(target, delay)
+
+    def step(first: Any, second: Any, **options: Any) -> Any:
+        deadlines.append(hold.deadline)
+        state.scheduler.add(hold, 0.0)
+        return original(first if delay == "displace" else first[:1], second, **options)
+
+    own = [fencedlock.RLock(f"{name}/{number}", client=client) for number in range(2)]
+    with ThreadPoolExecutor(2) as threads:
+        for lock in own:
+            lock.acquire()
+            threads.submit(fencedlock.FairLock(name, client=client).acquire)
+        eventually(lambda: len(client.inspect(name).waiters) == 2)
+        monkeypatch.setattr(target, delay, step)
+        client.close()
+    assert deadlines[1] > deadlines[0]
+    kept.release()
+
+
+# --- leaders
+
+
+@pytest.mark.parametrize("kind", ["thread", "task"])
+def test_a_leader_that_stops_in_time_is_replaced_before_close_returns(
+    kind: str,
+    backend: LockServer,
+    connect: Connect,
+    client: Client,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lifecycle, "STEP_DOWN_SECONDS", 60)
+    monkeypatch.setattr(lifecycle, "CLOSE_SECONDS", 60)
+    leaving = connect(backend.url, ttl=60)
+    leads = threading.Event()
+    was_still_leader: list[bool] = []
+
+    def lead(term: fencedlock.Term) -> None:
+        leads.set()
+        term.lost.wait()
+        was_still_leader.append(client.inspect(name).locked)
+
+    async def lead_in_task(_term: object) -> None:
+        leads.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            was_still_leader.append(client.inspect(name).locked)
+
+    with ThreadPoolExecutor(1) as thread:
+        if kind == "thread":
+            running = thread.submit(fencedlock.Election(name, client=leaving).run, lead)
+        else:
+            election = fencedlock.asyncio.Election(name, client=leaving)
+            running = thread.submit(asyncio.run, election.run(lead_in_task))
+        assert leads.wait(60)
+        leaving.close()
+        assert is_free(client, name)
+        assert was_still_leader == [True]
+        with pytest.raises(AcquireCancelledError):
+            running.result(60)
+
+
+# --- the default client
+
+
+@pytest.mark.parametrize("holder", ["follows the default", "was given the client"])
+def test_a_name_in_use_stays_with_the_closed_default_client(
+    holder: str, default: Client, name: str
+) -> None:
+    def enter() -> int:
+        with fencedlock.RLock(name) as token:
+            return int(token)
+
+    given = default if holder == "was given the client" else None
+    with ThreadPoolExecutor(1) as thread:
+        with fencedlock.RLock(name, client=given) as token:
+            default.close()
+            with fencedlock.RLock(name).within(0) as nested:
+                assert nested == token
+            with fencedlock.RLock(f"{name}/other") as _:
+                assert fencedlock.default_client().inspect(f"{name}/other").locked
+            late = thread.submit(enter)
+            eventually(lambda: late.done() or default.inspect(name).waiters)
+            assert not late.done()
+        assert late.result(60) > int(token)
+    wait_until_ended(default)
+    assert enter() > int(token)
+
+
+@pytest.mark.server_independent
+def test_a_closed_default_client_does_not_end_under_a_caller_that_has_chosen_it(
+    default: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = fencedlock.Lock(name)
+    first.acquire()
+    default.close()
+    admit = Acquisition._admit
+
+    def admit_after_last_release(acquisition: Acquisition) -> None:
+        first.release()
+        wait_for_heartbeat(default)
+        admit(acquisition)
+
+    monkeypatch.setattr(Acquisition, "_admit", admit_after_last_release)
+    with fencedlock.Lock(name):
+        assert not default._state.has_ended
+    wait_until_ended(default)
+
+
+@pytest.mark.server_independent
+def test_a_new_candidate_follows_a_slow_leader_of_the_closed_default_client(
+    default: Client, name: str
+) -> None:
+    election = fencedlock.Election(name)
+    with ThreadPoolExecutor(1) as thread:
+        with election.campaign() as term:
+            default.close()
+            assert term.lost.is_set()
+            assert next(election.observe()) == election.leader() is not None
+            running = thread.submit(fencedlock.Election(name).run, lambda _: "has led")
+            eventually(lambda: running.done() or default.inspect(name).waiters)
+        assert running.result(60) == "has led"
+
+
+@pytest.mark.server_independent
+def test_closing_the_new_default_client_also_stops_the_late_callers_of_the_old_one(
+    default: Client, name: str
+) -> None:
+    leads = threading.Event()
+
+    def lead(term: fencedlock.Term) -> None:
+        leads.set()
+        assert term.lost.wait(60)
+
+    with ThreadPoolExecutor(2) as threads, fencedlock.RLock(f"{name}/busy"):
+        with fencedlock.Election(name).campaign():
+            default.close()
+            running = threads.submit(fencedlock.Election(name).run, lead)
+            waiting = threads.submit(fencedlock.RLock(f"{name}/busy").acquire)
+            eventually(
+                lambda: all(default.inspect(each).waiters for each in (name, f"{name}/busy"))
+            )
+        assert leads.wait(60)
+        fencedlock.default_client().close()
+        for call in (running, waiting):
+            with pytest.raises(AcquireCancelledError):
+                call.result(60)
+    wait_until_ended(default)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("closes", [20, pytest.param(200, marks=pytest.mark.slow)])
+def test_closing_the_default_client_under_working_threads_causes_no_overlap(
+    closes: int, default: Client, client: Client, name: str
+) -> None:
+    inside = {f"{name}/{number}": threading.Lock() for number in range(3)}
+    overlaps: list[str] = []
+    turns: list[str] = []
+    stop = threading.Event()
+
+    def work(lock_name: str) -> None:
+        while not stop.is_set():
+            with suppress(AcquireCancelledError, ConfigurationError), fencedlock.RLock(lock_name):
+                if inside[lock_name].acquire(blocking=False):
+                    time.sleep(0.005)  # stands for the work
+                    inside[lock_name].release()
+                else:
+                    overlaps.append(lock_name)
+                turns.append(lock_name)
+            time.sleep(0.005)  # so that names become idle, and move to the new client
+
+    closed = []
+    with ThreadPoolExecutor(6) as threads:
+        workers = [threads.submit(work, each) for each in 2 * list(inside)]
+        try:
+            for _ in range(closes):
+                turns.clear()
+                eventually(lambda: len(turns) >= 6 or any(each.done() for each in workers))
+                closed.append(fencedlock.default_client())
+                closed[-1].close()
+        finally:
+            stop.set()
+    assert [each.exception() for each in workers] == 6 * [None]
+    assert overlaps == []
+    for each in closed:
+        wait_until_ended(each)
+    eventually(lambda: all(is_free(client, each) for each in inside))
