@@ -131,13 +131,12 @@ class Acquisition(ABC):
         pins = self.record.pins
         self._closings = state.closings
         is_accepted = pins is not None and state.stay_for(self.record.entry.name, pins)
-        if not (is_accepted or self._holds_other_side()):
+        if not (is_accepted or self._holds_write_lock()):
             state.raise_if_closed()
 
-    def _holds_other_side(self) -> bool:
+    def _holds_write_lock(self) -> bool:
         """Return True for a writer that requests the read lock, to nest it or to downgrade."""
-        writers = self.state.entries.get((self.record.entry.name, "write"))
-        hold = None if writers is None else writers.holds.get(self._owner.id)
+        hold = self.state.write_hold_of(self.record.entry.name, self._owner)
         return hold is not None and hold.is_active()
 
     # --- the loop
@@ -434,7 +433,8 @@ class Acquisition(ABC):
     def raise_if_closed(self) -> None:
         """Raise AcquireCancelledError if the client was closed during the acquisition."""
         state = self.state
-        if state.is_ending or (state.closings != self._closings and not self._holds_other_side()):
+        was_closed_meanwhile = state.closings != self._closings
+        if state.is_ending or (was_closed_meanwhile and not self._holds_write_lock()):
             raise_if_client_closed(state, self.record.entry.name)
 
     def _raise_if_forked(self, claim: Claim) -> None:

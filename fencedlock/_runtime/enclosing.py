@@ -48,8 +48,7 @@ def _active_enclosing_holds() -> list[Hold]:
 
 def find_sponsor(entry: LockEntry, claim: Claim) -> Hold | None:
     """Return the hold that lets a new reader skip the queue, if there is one."""
-    writers = entry.state.entries.get((entry.name, "write"))
-    own_write = None if writers is None else writers.holds.get(claim.owner.id)
+    own_write = entry.state.write_hold_of(entry.name, claim.owner)
     if own_write is not None and not entry.state.is_from_parent(own_write.claim):
         return own_write
     for hold in enclosing_holds(entry.name):
