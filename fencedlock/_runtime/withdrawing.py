@@ -42,7 +42,7 @@ def give_up(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool
 def displace(state: ClientState, claim: Claim, *, reachable: bool = True) -> bool:
     """Give up somebody else's claim, unless it has become a hold. See :func:`give_up`.
 
-    The claimant starts over with a new claim, unless the client is closed.
+    The claimant starts over with a new claim, unless closing the client has ended its call.
     """
     claim.close()  # from here on, the claim cannot become a hold
     if not claim.has_entered:
