@@ -234,6 +234,9 @@ def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None
     if is_doubtful and release_lost(state, hold):
         raise_unless_none(record.error_of_release(hold))
         return
+    if state.at_exit and sys.is_finalizing():  # No request can be sent, so the lease has to expire.
+        hold.state = _RELEASED
+        return
     in_progress = this_thread.owner.in_progress
     # Interrupts: no call.
     interrupted = in_progress[name] if name in in_progress else None  # noqa: SIM401 - no call

@@ -221,7 +221,7 @@ def _start_holders(url: str, name: str, daemon: bool) -> None:
 
 def finalized(url: str, name: str) -> None:
     """Finalizers meet a client that has stayed open at exit, for a generator of another thread."""
-    client = fencedlock.connect(url, ttl=600)
+    client = fencedlock.connect(url, ttl=TTL_SECONDS)
 
     @fencedlock.exclusive("{name}", client=client)
     def numbers(name: str) -> Any:

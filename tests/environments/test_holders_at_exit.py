@@ -127,9 +127,11 @@ def test_a_task_in_a_daemon_thread_keeps_its_lock_at_exit_but_gets_no_new_one(
 
 
 def test_finalizers_can_handle_the_locks_that_the_exit_has_left(
-    url: str, program: Start, name: str
+    url: str, client: fencedlock.Client, program: Start, name: str
 ) -> None:
+    """A request could fail at that stage, so the generator's release must not send one."""
     program("holders_at_exit", "finalized", url, name).end()
+    assert is_abandoned(client, name)
 
 
 @pytest.mark.slow
