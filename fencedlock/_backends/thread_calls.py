@@ -33,7 +33,7 @@ from fencedlock._core.failures import (
     timed_out,
 )
 from fencedlock._core.responses import Busy, ClaimResponse, ReleaseResponse, Waiting
-from fencedlock._core.retries import Patience, seconds_until
+from fencedlock._core.retries import Patience
 from fencedlock._core.stalls import STALL_SECONDS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.threads import service_executor
@@ -315,7 +315,7 @@ class ThreadCalls:
         def send_in_time() -> _T:
             lane.raise_if_unresponsive(asked_at)
             sent_at = now_seconds()
-            seconds = seconds_until(claim.give_up_at, sent_at, timeout_seconds)
+            seconds = claim.request_seconds(sent_at, timeout_seconds)
             try:
                 return send(seconds)
             except BackendUnavailableError as error:
@@ -341,7 +341,7 @@ class ThreadCalls:
         response = asyncio.wrap_future(request)
         try:
             if claim.give_up_at != math.inf:
-                seconds = seconds_until(claim.give_up_at, now_seconds(), math.inf)
+                seconds = claim.request_seconds(now_seconds(), math.inf)
                 patience = Patience(seconds, lambda: lane.responded_at, claim)
                 while not response.done() and (seconds := patience.next_sleep()):
                     await asyncio.wait((response,), timeout=seconds)

@@ -28,7 +28,7 @@ Reason = Literal[
     "lease gone",  # etcd does not know the lease, or has forgotten it.
     "no space",  # etcd has reached its quota. It refuses new keys and new leases.
     "newer format",  # The server has refused a request and changed nothing. No retry can succeed.
-    "request pending",  # Nothing was sent, because an earlier request has had no response yet.
+    "request pending",  # Nothing was sent, because the request was still waiting for its turn.
     "stall",  # A timeout that a pause or an overload of this process has caused. It is no outage.
     "timeout",  # The time has run out, and nothing else is known.
     "timeout or stall",  # A timeout whose message already names both possible causes.
@@ -136,7 +136,11 @@ def backdate(error: BackendUnavailableError, failing_since: float) -> None:
 
 
 def record_deadline(error: FencedLockError, at: float) -> None:
-    """Record until when a request was allowed to last, if a wait in a queue has postponed that."""
+    """Record until when a request was allowed to last.
+
+    A backend that extends a timeout must call this. Otherwise the caller seems to have woken late,
+    and the process counts as busy.
+    """
     error._due_at = max(error._due_at, at)
 
 

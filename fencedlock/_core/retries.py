@@ -7,7 +7,8 @@ This is the rule for all servers, threads and tasks. Decision 42 has the reasons
    request stays in its queue (:class:`Patience`), and a request that has timed out is repeated
    (:class:`Retries`).
 3. That ends :data:`GRACE_SECONDS` after the caller's timeout, so that callers do not pile up behind
-   a slow server. In a busy process it ends ``outage_timeout`` after it (:class:`TimeRule`).
+   a slow server. Only if callers have to wait for the CPU (see ``stalls.py``), a request stays in
+   its queue for up to ``outage_timeout`` after it (:class:`TimeRule`), and gets one more repeat.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from fencedlock._core.failures import began_at, is_final, was_sent
-from fencedlock._core.stalls import TURNS_PER_REQUEST, Attempt, Stalls
+from fencedlock._core.stalls import TURNS_PER_REQUEST, Attempt, Stalls, sample_thread
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendUnavailableError
 
@@ -49,9 +50,11 @@ The error of a request that starts so late is not reported: the error before it 
 """
 
 
-def seconds_until(give_up_at: float, now: float, most_seconds: float) -> float:
+def seconds_until(
+    give_up_at: float, now: float, most_seconds: float, least_seconds: float = MIN_REQUEST_SECONDS
+) -> float:
     """Return the timeout of a request that starts now, for a caller that gives up at this time."""
-    return min(max(give_up_at - now, MIN_REQUEST_SECONDS), most_seconds)
+    return min(max(give_up_at - now, least_seconds), most_seconds)
 
 
 class TimeRule(NamedTuple):
@@ -86,7 +89,8 @@ class Patience:
     response yet, so the silence is believed only after as many further turns as a request needs.
     In an idle process, these take about 10 ms.
 
-    Only the waiting thread or task changes the fields.
+    Only the waiting thread or task may create the object and call :meth:`next_sleep`, because both
+    read the CPU time of their thread.
 
     Args:
         seconds: For how long the server may be silent.
@@ -107,6 +111,7 @@ class Patience:
         self._claim = claim
         self._rule = None if claim is None else claim.time_rule
         self._give_up_at = start_by if claim is None else claim.give_up_at
+        self._joined = sample_thread()
         self._turns = 0
         self._wakes_at = math.inf
         self.until: float = now_seconds() + seconds
@@ -130,6 +135,7 @@ class Patience:
             return 0.0
         if self._rule is not None:
             self._rule.stalls.caller_woke(self._wakes_at, now)
+            self._rule.stalls.caller_waits(self._joined)
         if (until := self.deadline()) > self.until:
             self.until = until
             self._turns = 0
@@ -148,18 +154,14 @@ class Retries:
     Args:
         rule: The limits of the client.
         deadline: When the caller stops waiting. May be infinite.
-        asked_at: When the first request began.
         usual_seconds: The longest timeout of a request.
     """
 
-    def __init__(
-        self, rule: TimeRule, deadline: float, asked_at: float, usual_seconds: float
-    ) -> None:
+    def __init__(self, rule: TimeRule, deadline: float, usual_seconds: float) -> None:
         self._rule = rule
         self._deadline = deadline
-        self._asked_at = asked_at
         self._usual_seconds = usual_seconds
-        self._least_seconds = 0.0
+        self._least_seconds = MIN_REQUEST_SECONDS
         """The time for a repeat. It doubles with each failure that is excused."""
         self._has_doubted_silence = False
         """True after the one repeat for a response that a stall may have kept from being read."""
@@ -179,21 +181,20 @@ class Retries:
         has_waited = attempt.ended_at - attempt.asked_at >= attempt.timeout_seconds / 2
         has_stalled = stalls.has_hit(error, attempt) or (has_waited and stalls.is_busy())
         is_only_slow = has_waited and responded_at > _counts_responses_from(error, attempt)
-        if not (is_only_slow and self._has_time(attempt)):
+        if not (is_only_slow and self._has_time(error, attempt)):
             if not has_stalled or self._has_doubted_silence or self.failures:
                 return False
             self._has_doubted_silence = True
             self._deadline = max(self._deadline, attempt.ended_at)
-        self._least_seconds = 2 * max(self._least_seconds, MIN_REQUEST_SECONDS)
+        self._least_seconds *= 2
         return True
 
-    def _has_time(self, attempt: Attempt) -> bool:
+    def _has_time(self, error: BackendUnavailableError, attempt: Attempt) -> bool:
         """Return True if a request to a server that is only slow may be repeated."""
-        rule = self._rule
-        if rule.stalls.is_busy() and attempt.ended_at < rule.latest_start(self._asked_at):
-            return True
         was_cut_short = attempt.timeout_seconds < self._usual_seconds and not self.failures
-        return was_cut_short and attempt.ended_at < self._deadline + GRACE_SECONDS
+        # A caller that notices its timeout late has waited for the CPU, which does not count.
+        timed_out_at = min(attempt.due_at(error), attempt.ended_at)
+        return was_cut_short and timed_out_at + TURN_SECONDS < self._deadline + GRACE_SECONDS
 
     def failed(self, error: BackendUnavailableError, now: float) -> None:
         """Record a failure that has no excuse, and plan the next request."""
@@ -203,7 +204,7 @@ class Retries:
         if self._error is None or had_time:
             self._error = error
         self.failures += 1
-        self._least_seconds = 0.0
+        self._least_seconds = MIN_REQUEST_SECONDS
         self.retry_at = min(give_up_at, now + pause_seconds(self.failures))
         self.are_exhausted = self.retry_at >= give_up_at
 
@@ -213,8 +214,12 @@ class Retries:
 
     def next_seconds(self, now: float) -> float:
         """Return the timeout of the next request."""
-        repeat_until = min(now + self._least_seconds, self._rule.latest_start(self._deadline))
-        return seconds_until(max(self._give_up_at(now), repeat_until), now, self._usual_seconds)
+        give_up_at = self._give_up_at(now)
+        return seconds_until(give_up_at, now, self._usual_seconds, self.least_seconds(now))
+
+    def least_seconds(self, now: float) -> float:
+        """Return the part of that timeout which the request keeps after any wait in a queue."""
+        return seconds_until(self._rule.latest_start(self._deadline), now, self._least_seconds)
 
     def take_error(self) -> BackendUnavailableError:
         """Return the error to report, and forget it, because its traceback leads back here."""

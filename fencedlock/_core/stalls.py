@@ -4,8 +4,18 @@ A *stall* is a time in which the library's code could not run when it should hav
 kinds of evidence, and none of them costs a successful call anything:
 
 - The heartbeat has woken much too late, so the whole process was paused.
-- Sleeps keep ending a little late, or the process uses a whole CPU core. It is overloaded.
 - A caller has noticed its own timeout late. That also happens if only its event loop is blocked.
+- The process is *overloaded*, which means that its callers have to wait for the CPU.
+
+There are three signs of an overload:
+
+1. Sleeps keep ending a little late. That is the lag.
+2. Other tasks or greenlets keep the thread of a queued caller at full CPU.
+3. The process is at full CPU, and a caller wakes clearly late. In a rush of threads, this comes
+   before the lag.
+
+The CPU time of the process is no sign by itself, because one thread that computes in the background
+delays nobody.
 
 These observations explain errors (decision 52), and give the requests of a busy process more time
 (decision 42).
@@ -34,10 +44,13 @@ SAMPLE_SECONDS = 0.5
 """The shortest time over which the load is measured. A request gets at least as long."""
 
 FULL_LOAD_CORES = 0.7
-"""The load of a process whose Python code runs all the time, on a host that also has other work."""
+"""The load of Python code that runs all the time, on a host that also has other work."""
 
 FULL_LOAD_LAG_SECONDS = 0.02
 """The lag of an overloaded process, which may get much less than a core from its host."""
+
+LATE_CALLER_SECONDS = 0.1
+"""At full CPU, a single caller that wakes this late shows an overload."""
 
 LAG_SAMPLES = 5
 """How many sleeps determine the lag. They are spread over at least ``SAMPLE_SECONDS``."""
@@ -75,35 +88,39 @@ class Server(Enum):
     """It has not responded since a request failed that no stall explains."""
 
 
-class _Sample(NamedTuple):
+class CPUSample(NamedTuple):
+    """How much CPU time a process or a thread has used by a local time."""
+
     at: float
     cpu_seconds: float
 
-    def cores_since(self, earlier: _Sample) -> float:
+    def cores_since(self, earlier: CPUSample) -> float:
+        """Return the load since an earlier sample."""
         return (self.cpu_seconds - earlier.cpu_seconds) / max(self.at - earlier.at, SAMPLE_SECONDS)
 
 
-def _sample() -> _Sample:
-    return _Sample(now_seconds(), time.process_time())
+def _sample_process() -> CPUSample:
+    return CPUSample(now_seconds(), time.process_time())
+
+
+def sample_thread() -> CPUSample:
+    """Return the CPU time of this OS thread, which all of its tasks or greenlets share."""
+    return CPUSample(now_seconds(), time.thread_time())
 
 
 class Load(NamedTuple):
-    """How busy this process has been lately."""
+    """How busy this process has been lately, for messages."""
 
+    is_overloaded: bool
     cores: float
     threads: int
     lag_seconds: float = 0.0
     """How long a thread that is ready has to wait for the GIL or for the CPU."""
 
-    @property
-    def is_full(self) -> bool:
-        """True if the threads or tasks of the process have to wait for their turn."""
-        return self.cores >= FULL_LOAD_CORES or self.lag_seconds >= FULL_LOAD_LAG_SECONDS
-
     def can_delay_by(self, seconds: float) -> bool:
         """Return True if the load is enough to delay a request for so long."""
         turn_seconds = max(self.threads * sys.getswitchinterval(), self.lag_seconds)
-        return self.is_full and TURNS_PER_REQUEST * turn_seconds >= seconds
+        return self.is_overloaded and TURNS_PER_REQUEST * turn_seconds >= seconds
 
     def as_overload(self) -> str:
         """Describe the load as the cause of a delay."""
@@ -166,8 +183,8 @@ class Stalls:
         self._pause: Pause | None = None
         self._late_caller = _Delay(0.0, -math.inf)
         self._caller_woke_at = -math.inf
-        self._full_at = -math.inf
-        self._older_sample = _sample()
+        self._overloaded_at = -math.inf
+        self._older_sample = _sample_process()
         self._newer_sample = self._older_sample
 
     # --- observing
@@ -193,6 +210,14 @@ class Stalls:
         self._caller_woke_at = now
         self._record_if_late(due_at, now)
         self._take_sample()
+        if now - due_at >= LATE_CALLER_SECONDS and self._cores() >= FULL_LOAD_CORES:
+            self._overloaded_at = now
+
+    def caller_waits(self, since: CPUSample) -> None:
+        """Record that a caller is still queued. Its thread has taken the sample when it joined."""
+        sample = sample_thread()
+        if sample.cores_since(since) >= FULL_LOAD_CORES:
+            self._overloaded_at = sample.at
 
     def _record_lag(self, due_at: float, now: float) -> None:
         lags = self._lags
@@ -215,32 +240,36 @@ class Stalls:
         newer = self._newer_sample
         if now_seconds() - newer.at >= SAMPLE_SECONDS:
             self._older_sample = newer
-            self._newer_sample = _sample()
+            self._newer_sample = _sample_process()
 
     # --- what was observed
 
     def load(self) -> Load:
         """Return the recent load. The first call after an idle time only begins to measure it."""
-        return self._load_of(threading.active_count())
-
-    def _load_of(self, threads: int) -> Load:
         self._take_sample()
-        last = _sample()
-        cores = max(last.cores_since(self._older_sample), last.cores_since(self._newer_sample))
-        since = last.at - RECOVERY_SECONDS
+        threads = threading.active_count()
+        return Load(self._is_overloaded(), self._cores(), threads, self._lag_seconds())
+
+    def _cores(self) -> float:
+        last = _sample_process()
+        return max(last.cores_since(self._older_sample), last.cores_since(self._newer_sample))
+
+    def _lag_seconds(self) -> float:
+        since = now_seconds() - RECOVERY_SECONDS
         lags = [lag.seconds if lag.woke_at > since else 0.0 for lag in self._lags]
-        lag_seconds = sorted(lags)[-2]  # A single delay is no overload.
-        return Load(cores, threads, lag_seconds)
+        return sorted(lags)[-2]  # A single delay is no overload.
+
+    def _is_overloaded(self) -> bool:
+        now = now_seconds()
+        if self._lag_seconds() >= FULL_LOAD_LAG_SECONDS:
+            self._overloaded_at = now
+        return now < self._overloaded_at + STALL_SECONDS  # A short dip is no relief.
 
     def is_busy(self) -> bool:
         """Return True if the process is overloaded, or is still catching up after a stall."""
-        now = now_seconds()
-        # Counting the threads takes a mutex that a signal handler would need to start a thread.
-        if self._load_of(threads=0).is_full:
-            self._full_at = now
-        since = now - RECOVERY_SECONDS
+        since = now_seconds() - RECOVERY_SECONDS
         has_stalled = self._pause_after(since) or self._late_caller_after(since)
-        return bool(has_stalled) or now < self._full_at + STALL_SECONDS  # A short dip is no relief.
+        return self._is_overloaded() or bool(has_stalled)
 
     def _pause_after(self, at: float, least_seconds: float = 0.0) -> Pause | None:
         """Return the latest pause, if at least so many seconds of it came after this time."""
@@ -271,7 +300,7 @@ class Stalls:
         if server is not Server.DOWN and (pause := self._pause_in(attempt)):
             error.args = (f"a request timed out, because {pause}",)
             with_reason(error, "stall")
-        elif server is Server.RESPONDING and (load := self.load()).is_full:
+        elif server is Server.RESPONDING and (load := self.load()).is_overloaded:
             error.args = (f"{error}{SUSPICION}{load.as_overload()}",)
             with_reason(error, "stall")
         elif suspicion := self._suspicion_about(attempt):

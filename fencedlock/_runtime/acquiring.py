@@ -27,7 +27,7 @@ from fencedlock._core.failures import (
 )
 from fencedlock._core.info import Detail, LockInfo
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
-from fencedlock._core.retries import SLOW_SECONDS, Retries, seconds_until
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, SLOW_SECONDS, Retries, seconds_until
 from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._core.stalls import Attempt
 from fencedlock._platform.clock import now_seconds
@@ -337,12 +337,13 @@ class Acquisition(ABC):
         if claim.queue is not None:  # The part of an outage that it has spent in there counts too.
             give_up_at = min(give_up_at, claim.queue.give_up_at(claim, state.outage_timeout))
         seconds = seconds_until(give_up_at, asked_at, usual_seconds)
+        least_seconds = MIN_REQUEST_SECONDS
         while True:
             existed_before = claim.may_exist
             try:
                 must_listen = join and not self.is_listening()
                 seconds_left = await self._listen(claim, seconds) if must_listen else seconds
-                claim.sending(asked_at)
+                claim.sending(asked_at, least_seconds)
                 # Whoever closes the claim reads may_exist afterwards, so one of us sees the other.
                 if claim.closed:
                     claim.not_sent(existed_before=existed_before)
@@ -353,9 +354,7 @@ class Acquisition(ABC):
                 if not was_sent(error):
                     claim.not_sent(existed_before=existed_before)
                 attempt = Attempt(asked_at, seconds, now_seconds())
-                retries = retries or Retries(
-                    state.time_rule, claim.give_up_at, asked_at, usual_seconds
-                )
+                retries = retries or Retries(state.time_rule, claim.give_up_at, usual_seconds)
                 if not _plan_retry(state, claim, retries, error, attempt):
                     raise
             else:
@@ -367,6 +366,7 @@ class Acquisition(ABC):
                 return claim.grant or Gone()
             asked_at = now_seconds()
             seconds = retries.next_seconds(asked_at)
+            least_seconds = retries.least_seconds(asked_at)
 
     async def _listen(self, claim: Claim, request_seconds: float) -> float:
         """Subscribe to notifications. Return how much of the request's timeout is left."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager
@@ -20,7 +21,13 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import AcquireCancelledError, BackendUnavailableError
-from fencedlock._core.stalls import Stalls
+from fencedlock._backends.etcd.acquiring import USUAL_STEPS, ClaimRequest
+from fencedlock._backends.etcd.entries import Queue
+from fencedlock._backends.etcd.rpc.failures import Failures
+from fencedlock._backends.redis.quorum.nodes import Node
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, Retries
+from fencedlock._core.stalls import STALL_SECONDS, Stalls
+from fencedlock._platform.clock import now_seconds
 from tests.support.fixture_types import Connect
 from tests.support.proxy import Proxy
 from tests.support.servers import ClusterServer, LockServer
@@ -123,10 +130,10 @@ def new_crowd(
         crowd.close()
 
 
-def rush_over_slow_links(
-    server: LockServer, new_crowd: NewCrowd, *, is_busy: bool
-) -> set[type[object]]:
-    """Return the types of the errors. Serving a queue of all callers takes at least two seconds."""
+@contextmanager
+def crowd_over_slow_links(
+    server: LockServer, new_crowd: NewCrowd, round_trip_seconds: float, *, is_busy: bool
+) -> Iterator[Crowd]:
     with ExitStack() as stack:
         links = []
 
@@ -137,12 +144,19 @@ def rush_over_slow_links(
         url = re.sub(r"(?<=127\.0\.0\.1:)\d+", through_proxy, server.url)
         crowd = new_crowd(url, is_busy=is_busy)
         for link in links:
-            link.round_trip_seconds = ROUND_TRIP_SECONDS
-        errors = crowd.rush()
+            link.round_trip_seconds = round_trip_seconds
+        yield crowd
         for link in links:
             link.round_trip_seconds = 0
         crowd.client.close()
-        return errors
+
+
+def rush_over_slow_links(
+    server: LockServer, new_crowd: NewCrowd, *, is_busy: bool
+) -> set[type[object]]:
+    """Return the types of the errors. Serving a queue of all callers takes at least two seconds."""
+    with crowd_over_slow_links(server, new_crowd, ROUND_TRIP_SECONDS, is_busy=is_busy) as crowd:
+        return crowd.rush()
 
 
 @contextmanager
@@ -167,6 +181,63 @@ def test_a_process_with_cpu_to_spare_does_not_let_callers_pile_up(
 ) -> None:
     errors = rush_over_slow_links(backend, new_crowd, is_busy=False)
     assert errors - {NoneType} == {BackendUnavailableError}
+
+
+@pytest.mark.parametrize("server_kind", BEHIND_PROXIES)
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.on_each_server("kind")
+def test_a_repeat_keeps_its_time_after_the_callers_timeout(
+    backend: LockServer, new_crowd: NewCrowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The rule gives a repeat one second, which a busy machine could use up.
+    monkeypatch.setattr(Retries, "least_seconds", lambda *_: LONG_SECONDS)
+    too_long_seconds = 1.2 * MIN_REQUEST_SECONDS
+    with crowd_over_slow_links(backend, new_crowd, too_long_seconds, is_busy=True) as crowd:
+        assert crowd.begin(TIMEOUT_SECONDS).result(60)
+
+
+@pytest.mark.parametrize("server_kind", ["quorum", "etcd35"])
+@pytest.mark.parametrize("kind", ["thread"])
+def test_a_wait_that_the_backend_adds_to_a_request_is_no_stall(
+    server_kind: str,
+    own_server: Callable[..., LockServer],
+    new_crowd: NewCrowd,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    server = own_server(server_kind)
+    crowd = new_crowd(server.url, is_busy=True)
+    due_at = []
+    monkeypatch.setattr(
+        Stalls, "has_hit", lambda _self, error, attempt: due_at.append(attempt.due_at(error))
+    )
+    with frozen(server):
+        # A quorum waits while it responds to other requests. etcd is asked about its leader.
+        waits_until = now_seconds() + 2 * STALL_SECONDS
+        monkeypatch.setattr(Node, "responded_at", lambda *_: min(now_seconds(), waits_until))
+        monkeypatch.setattr(
+            Failures, "wait_for_checks", lambda _: time.sleep(max(0, waits_until - now_seconds()))
+        )
+        assert isinstance(crowd.begin(TIMEOUT_SECONDS).exception(60), BackendUnavailableError)
+    assert due_at[0] > waits_until - STALL_SECONDS
+
+
+@pytest.mark.parametrize("server_kind", ["etcd35"])
+@pytest.mark.parametrize("kind", ["thread"])
+def test_a_request_that_keeps_losing_races_on_a_slow_etcd_ends_after_the_grace(
+    backend: LockServer, new_crowd: NewCrowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crowd = new_crowd(backend.url, is_busy=False)
+    steps = []
+
+    def lose_race(request: ClaimRequest, _queue: object = None) -> Queue:
+        steps.append(request)
+        time.sleep(MIN_REQUEST_SECONDS)  # This is the round trip.
+        return Queue(request._keys, (), None)
+
+    monkeypatch.setattr(ClaimRequest, "_first_step", lose_race)
+    monkeypatch.setattr(ClaimRequest, "_next_step", lose_race)
+    assert "queue changed faster" in str(crowd.begin(TIMEOUT_SECONDS).exception(60))
+    assert len(steps) == USUAL_STEPS
 
 
 @pytest.mark.parametrize("server_kind", SERVERS)

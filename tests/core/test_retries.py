@@ -27,7 +27,7 @@ def _longest_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def retries_until(deadline: float) -> Retries:
-    return Retries(TimeRule(Stalls(), OUTAGE_SECONDS), deadline, 0.0, usual_seconds=OUTAGE_SECONDS)
+    return Retries(TimeRule(Stalls(), OUTAGE_SECONDS), deadline, usual_seconds=OUTAGE_SECONDS)
 
 
 def fail(retries: Retries, now: float, text: str = "gone") -> None:

@@ -105,13 +105,13 @@ class TestExplanation:
     @pytest.mark.parametrize(
         ("load", "server", "blames_process", "is_outage"),
         [
-            (Load(0.1, 200), Server.RESPONDING, False, True),
-            (Load(0.1, 200), Server.UNKNOWN, False, True),
-            (Load(1.0, 3), Server.UNKNOWN, False, True),
-            (Load(1.0, 200), Server.UNKNOWN, True, True),
-            (Load(1.0, 200), Server.RESPONDING, True, False),
-            (Load(1.0, 3), Server.RESPONDING, True, False),
-            (Load(0.2, 200, lag_seconds=0.1), Server.RESPONDING, True, False),
+            (Load(False, 0.1, 200), Server.RESPONDING, False, True),
+            (Load(False, 0.1, 200), Server.UNKNOWN, False, True),
+            (Load(True, 1.0, 3), Server.UNKNOWN, False, True),
+            (Load(True, 1.0, 200), Server.UNKNOWN, True, True),
+            (Load(True, 1.0, 200), Server.RESPONDING, True, False),
+            (Load(True, 1.0, 3), Server.RESPONDING, True, False),
+            (Load(True, 0.2, 200, lag_seconds=0.1), Server.RESPONDING, True, False),
         ],
     )
     def test_an_overload_is_named_only_if_it_can_explain_the_timeout(
@@ -130,7 +130,7 @@ class TestExplanation:
         assert ("overloaded" in text) is blames_process
         assert has_reason(error, "stall") is not is_outage
 
-    @pytest.mark.parametrize("load", [Load(1.0, 2), Load(1.0, 200)])
+    @pytest.mark.parametrize("load", [Load(True, 1.0, 2), Load(True, 1.0, 200)])
     def test_a_greenlet_is_a_possible_cause_of_a_pause(self, load: Load) -> None:
         assert "greenlet" in str(Pause(3, 0, load))
 
@@ -162,7 +162,7 @@ class TestExplanation:
         now = now_seconds()
         for woke_at, is_overloaded in [(now - 1, False), (now - 0.99, False), (now, True)]:
             stalls.caller_woke(woke_at - 0.1, woke_at)
-            assert stalls.load().is_full is is_overloaded
+            assert stalls.load().is_overloaded is is_overloaded
 
     def test_callers_that_delay_each_other_show_no_overload(self) -> None:
         stalls = Stalls()

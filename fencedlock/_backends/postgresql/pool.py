@@ -103,7 +103,10 @@ class Loan:
     def restart(self) -> None:
         """Count the timeout from now. It gets shorter as ``start_by`` comes near."""
         now = now_seconds()
-        self.until = now + seconds_until(self.start_by, now, self.timeout_seconds)
+        if self.claim is None:
+            self.until = now + seconds_until(self.start_by, now, self.timeout_seconds)
+        else:
+            self.until = now + self.claim.request_seconds(now, self.timeout_seconds)
 
     def begin_waiting(self, seconds: float, responded_at: Callable[[], float]) -> None:
         """Prepare for :meth:`next_sleep`. An urgent request must end on time."""

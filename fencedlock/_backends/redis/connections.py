@@ -27,7 +27,7 @@ from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with
 from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
 from fencedlock._core.claims import Claim
 from fencedlock._core.failures import record_attempt, record_deadline, timed_out
-from fencedlock._core.retries import MIN_REQUEST_SECONDS, Patience, seconds_until
+from fencedlock._core.retries import MIN_REQUEST_SECONDS, Patience
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import (
     raise_if_handlers,
@@ -301,7 +301,7 @@ class Connections:
                     wire = self._take(until - queued_at, claim, urgent=urgent)
                     now = now_seconds()
                     if claim is not None and self.progress.responded_at > queued_at:
-                        until = now + seconds_until(claim.give_up_at, now, timeout_seconds)
+                        until = now + claim.request_seconds(now, timeout_seconds)
                     waited = True
                 seconds = timeout_seconds
                 if now - wire.used_at > STALE_SECONDS or waited:

@@ -17,6 +17,8 @@ import pytest
 import redis
 
 import fencedlock
+from fencedlock._core.retries import Retries
+from fencedlock._core.stalls import Stalls
 from fencedlock._platform.threads import Worker
 from tests.backends.postgresql.databases import Database
 from tests.backends.postgresql.helpers import pool_of
@@ -391,3 +393,34 @@ def test_the_first_request_of_the_heartbeat_may_have_the_last_connection(
     heartbeat.wait(60)
     pool.give_back(loan)
     assert loan.is_urgent
+
+
+def test_a_repeat_keeps_its_time_on_a_near_but_slow_server(
+    postgresql: PostgreSQLLockServer,
+    proxy: Callable[..., Any],
+    connect: Connect,
+    name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Stalls, "is_busy", lambda _self: True)
+    link = proxy(postgresql)
+    client = connect(link.url, ttl=600, socket_timeout=600)
+    lock = fencedlock.Lock(name, client=client)
+    with lock:
+        pass
+    delayed = []
+
+    def plan_repeat(*_: object) -> float:
+        client.ping()  # Another caller has replaced the connection that has timed out.
+        return 600  # The rule gives one second, which a busy machine could use up.
+
+    def delay(request: bytes) -> None:
+        if link.is_call(request, "acquire"):
+            delayed.append(request)
+            time.sleep(1.2)
+
+    monkeypatch.setattr(Retries, "least_seconds", plan_repeat)
+    link.rule = delay
+    assert lock.acquire(timeout=0.01)
+    assert len(delayed) >= 2
+    lock.release()

@@ -286,6 +286,7 @@ TIME = SimpleNamespace(
     monotonic=now_seconds,
     perf_counter=now_seconds,
     process_time=lambda: 0.0,
+    thread_time=lambda: 0.0,
     gmtime=time.gmtime,
     strftime=time.strftime,
 )

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Callable
 from typing import TypeVar
 
-from fencedlock._core.failures import timed_out
+from fencedlock._core.failures import record_deadline, timed_out
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, Mutex, is_owned, raise_if_handlers
 from fencedlock._platform.waits import SLICE_SECONDS, acquire_within
@@ -72,7 +72,8 @@ class SingleFlight:
         Raises BackendUnavailableError if the requests of other threads last until the timeout. If
         such a request fails long before its own timeout, this raises a copy of its BackendError.
         """
-        give_up_at = now_seconds() + timeout_seconds
+        # Earlier steps of the caller may have used more than its time.
+        give_up_at = now_seconds() + max(0.0, timeout_seconds)
         while (result := find()) is None:
             if is_owned(self._mutex):  # A signal handler or a finalizer has interrupted a request.
                 return request()
@@ -83,7 +84,9 @@ class SingleFlight:
             seconds_left = give_up_at - now_seconds()
             if seconds_left <= 0:
                 cause = self._explain() or "etcd did not respond"
-                raise timed_out(f"timed out waiting for {self._purpose}: {cause}")
+                error = timed_out(f"timed out waiting for {self._purpose}: {cause}")
+                record_deadline(error, give_up_at)
+                raise error
             waiter.ended.wait(min(seconds_left, SLICE_SECONDS))  # An interrupt may skip set().
             if waiter.failure is not None:
                 raise copy.copy(waiter.failure)

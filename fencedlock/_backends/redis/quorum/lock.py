@@ -31,6 +31,7 @@ from fencedlock._backends.redis.quorum.calls import (
     finish,
     is_decided,
     majority_responded,
+    majority_responded_at,
     no_majority_error,
     raise_if_no_majority,
     responses_in,
@@ -45,7 +46,7 @@ from fencedlock._backends.redis.quorum.votes import (
     key_of,
 )
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.failures import timed_out, with_reason
+from fencedlock._core.failures import record_deadline, timed_out, with_reason
 from fencedlock._core.info import Detail, LockInfo, Waiter
 from fencedlock._core.responses import (
     RELEASED,
@@ -66,6 +67,9 @@ from fencedlock.errors import BackendUnavailableError
 
 CLOCK_TIMEOUT_SECONDS = 0.5
 """How long the first claim of a client waits for the servers to report their time."""
+
+PENDING_SECONDS = 0.02
+"""The interval at which a repeat checks whether the requests before it have ended."""
 
 SPLIT_SECONDS = 0.004
 """The longest delay before a retry after a split vote, in which no claim has won a majority."""
@@ -238,11 +242,20 @@ class QuorumLock:
     # --- acquire
 
     def acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
+        try:
+            return self._acquire(claim, join, timeout_seconds)
+        except BackendUnavailableError as error:
+            # Each response of a majority starts a new round, or the timeout of the current one.
+            record_deadline(error, majority_responded_at(self._nodes) + timeout_seconds)
+            raise
+
+    def _acquire(self, claim: Claim, join: bool, timeout_seconds: float) -> ClaimResponse:
         if not claim.backend_state.votes and not self._times_us():
             timeout_seconds = self._ask_for_time(timeout_seconds)
         ballot = self.ensure_ballot(claim)
         asked_at = now_seconds()
         give_up_at = asked_at + timeout_seconds
+        self._wait_for_earlier_requests(claim, give_up_at)
         for _ in range(MAX_SPLITS):
             # A response that names a holder counts until its round has ended, however late that is.
             round_at = now_seconds()
@@ -278,6 +291,14 @@ class QuorumLock:
                 break
             sleep(max(0.0, min(retry_at - now, SPLIT_SECONDS)))
         return Busy(ballot.holder_id, reason)
+
+    def _wait_for_earlier_requests(self, claim: Claim, give_up_at: float) -> None:
+        """Wait until a majority can be asked. A repeat would otherwise fail without any wait."""
+        ballot: Ballot = claim.backend_state
+        while now_seconds() < give_up_at and not claim.closed:
+            if len([vote for vote in ballot.votes if not vote.is_requesting]) >= ballot.majority:
+                return
+            sleep(PENDING_SECONDS)
 
     def _ask(self, claim: Claim, join: bool, give_up_at: float) -> list[object]:
         """Request the lock from all servers that have not granted it to this claim."""
