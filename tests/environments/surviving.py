@@ -57,8 +57,8 @@ REFUSED = "BackendError: this process was forked while its parent was acquiring"
 def eventually(condition: Callable[[], object]) -> None:
     """Like the function in ``tests.support.waiting``, which can't be imported under eventlet."""
     give_up_at = time.monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert time.monotonic() < give_up_at, "it did not come to pass"
+    while not (value := condition()):
+        assert time.monotonic() < give_up_at, f"the last value of {condition} was {value!r}"
         time.sleep(0.002)
 
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
+from tests.support import injection
 from tests.support.any_server import describe_versions
 from tests.support.linux_host import LINUX_PROGRAMS
 from tests.support.servers import LOGS, describe_server
@@ -42,7 +43,8 @@ def pytest_pyfunc_call() -> Generator[None, object, object]:
     as it often is after an exception, a collection in between would warn that it is still held.
     """
     try:
-        return (yield)
+        with injection.body_of_test():
+            return (yield)
     finally:
         gc.disable()
 

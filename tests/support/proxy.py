@@ -24,6 +24,7 @@ from functools import partial
 from queue import SimpleQueue
 
 from fencedlock._backends.redis.scripts import Script, scripts_of
+from tests.support import injection
 
 LOSE_REPLY = "lose reply"
 LOSE_REPLY_AND_CUT = "lose reply and cut"
@@ -40,6 +41,7 @@ class Proxy:
     """What a client sends before it closes a connection. It never overtakes a held request."""
 
     def __init__(self, target: int | str) -> None:
+        injection.expect_faults()
         self._target = target
         """The port of the server, or the path of its socket."""
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -89,7 +91,8 @@ class Proxy:
                 hang_up(end)
 
     def cut(self) -> None:
-        """Cut every connection."""
+        """Cut every connection. See ``injection.py`` for the work that this waits for."""
+        injection.before_fault()
         pairs, self._pairs = self._pairs, []
         for pair in pairs:
             for end in pair:
@@ -99,6 +102,7 @@ class Proxy:
         """Silence all open connections forever, as if a router on the way had forgotten them. New
         connections work.
         """
+        injection.before_fault()
         self._forgotten.update(end for pair in self._pairs for end in pair)
 
     def switch(self, port: int) -> None:
@@ -142,12 +146,10 @@ class Proxy:
                 for end in (client, server) if is_tcp else (client,):
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._pairs.append((client, server))
-                threading.Thread(
-                    target=self._pump_requests, args=(client, server), daemon=True
-                ).start()
-                threading.Thread(
-                    target=self._pump_replies, args=(client, server), daemon=True
-                ).start()
+                for pump in (self._pump_requests, self._pump_replies):
+                    threading.Thread(
+                        target=pump, args=(client, server), name=injection.PROXY_THREAD, daemon=True
+                    ).start()
 
     def _arrivals(self, source: socket.socket) -> Iterator[bytes]:
         """Yield what a socket receives, half a round trip later. Its end is delayed as well."""
@@ -172,6 +174,8 @@ class Proxy:
                 if client in self._forgotten or (keep and request == self.goodbye):
                     continue
                 fate = self.rule(request)
+                if fate is not None:
+                    injection.request_was_hit()
                 with self.arrived:
                     self.requests.append(request)
                     if fate in (HOLD, HOLD_AND_CUT):
@@ -202,6 +206,8 @@ class Proxy:
                 if server in self._cut_at_reply:
                     break
                 fate = self.reply_rule(reply)
+                if fate is not None:
+                    injection.request_was_hit()
                 if server in self._deaf:
                     with self.arrived:
                         self._swallowed += 1

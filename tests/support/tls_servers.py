@@ -12,6 +12,7 @@ import pytest
 import redis
 import trustme
 
+from tests.support import injection
 from tests.support.any_server import any_kind_of
 from tests.support.postgresql_programs import give_to_server
 from tests.support.servers import (
@@ -152,6 +153,7 @@ def _hosts(servers: Sequence[RedisServer]) -> str:
 
 
 def _kill_clients(ports: Sequence[int]) -> None:
+    injection.before_fault()
     for port in ports:
         with redis.Redis(port=port) as raw:
             raw.client_kill_filter(_type="normal")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import math
+import textwrap
 import threading
 import time
 from collections.abc import Callable
@@ -17,9 +19,22 @@ def eventually(condition: Callable[[], Any], timeout: float = 60) -> Any:
     """Wait until the condition is true, and return its value."""
     give_up_at = time.monotonic() + timeout
     while not (value := condition()):
-        assert time.monotonic() < give_up_at, "it did not come to pass"
+        assert time.monotonic() < give_up_at, describe_wait(condition, value, timeout)
         time.sleep(0.002)
     return value
+
+
+def describe_wait(condition: Callable[[], Any], value: object, seconds: float) -> str:
+    """Say what a test has waited for in vain, its last value, and the variables that it reads."""
+    try:
+        source = textwrap.dedent(inspect.getsource(condition)).strip()
+    except (OSError, TypeError):  # It is built in, or a partial object.
+        source = repr(condition)
+    lines = [f"waited {seconds:g} s, but the last value was {value!r}: {source}"]
+    if inspect.isfunction(condition):
+        for name, each in inspect.getclosurevars(condition).nonlocals.items():
+            lines.append(f"{name} = {each!r:.300}")
+    return "\n".join(lines)
 
 
 def collect_garbage() -> None:
