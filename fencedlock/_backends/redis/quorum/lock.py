@@ -214,7 +214,8 @@ class QuorumLock:
             if not node.is_trusted():  # The request may have been resent after a restart.
                 yield None
                 node.raise_if_quarantined()
-            node.served()
+            if not isinstance(response, Gone):  # A closed claim gets that without a request.
+                node.served()
         finally:
             vote.end_request()
         with self._mutex:
