@@ -5,6 +5,7 @@ Each run has its own folder, and registers in SQLite and in this worker's Postgr
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -19,9 +20,21 @@ from tests.tools.faults.run import Report, Run, prepared_stores, why_not
 from tests.tools.faults.targets import TARGETS
 
 
+def _keep_history(folder: Path, destination: Path) -> None:
+    """Move the events and the logs of the contenders. The data of the servers is too large."""
+    destination.mkdir()
+    for path in [*folder.glob("events"), *folder.glob("*.log")]:
+        shutil.move(path, destination)
+
+
 @pytest.fixture
-def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[..., Report]]:
-    """A function that injects faults into one kind of server, and returns the run's report."""
+def run(
+    database_server: Callable[[str], DatabaseServer], tmp_path: Path
+) -> Iterator[Callable[..., Report]]:
+    """A function that injects faults into one kind of server, and returns the run's report.
+
+    The history ends up in ``tmp_path``, which pytest keeps if the test fails.
+    """
     with ExitStack() as stack:
 
         def last(
@@ -38,6 +51,9 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             is_planned: bool = False,
         ) -> Report:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flrun")))
+            kept_in = tmp_path / folder.name
+            stack.callback(_keep_history, folder, kept_in)
+            print(f"the history is in {kept_in}")
             target = TARGETS[kind](folder)
             reasons = {
                 nemesis: why_not(target, nemesis.name)
@@ -63,6 +79,8 @@ def run(database_server: Callable[[str], DatabaseServer]) -> Iterator[Callable[.
             )
             if model:
                 run.compare_with_model()
-            return run.last(seconds)
+            report = run.last(seconds)
+            print(report.line())
+            return report
 
         yield last

@@ -590,6 +590,39 @@ def test_a_frozen_contender_may_exceed_its_timeout() -> None:
         assert ("timeouts" not in broken(story.history())) is excused
 
 
+@pytest.mark.parametrize(("healed", "is_excused"), [(5, True), (3, False)])
+def test_a_call_may_last_while_its_process_recovers_from_a_stall(
+    healed: float, is_excused: bool
+) -> None:
+    story = Story()
+    story.acquire("a/0", 5.5, 9, token=1, timeout=0.5)
+    story.fault("freeze-client", 1, healed, "a")
+    assert ("timeouts" not in broken(story.history())) is is_excused
+
+
+@pytest.mark.parametrize(
+    ("process", "times", "is_excused"),
+    [("a", [6, 7.5], True), ("a", [6], False), ("a", [8.5], False), ("b", [6, 7.5], False)],
+)
+def test_a_call_may_last_while_its_process_is_overloaded(
+    process: str, times: list[float], is_excused: bool
+) -> None:
+    story = Story()
+    tells_timeouts(story)
+    for at in times:
+        story.tell(at, process, NOTE, "overloaded")
+    assert ("timeouts" not in broken(story.history())) is is_excused
+
+
+def test_an_overload_excuses_no_more_than_the_outage_timeout() -> None:
+    story = Story()
+    seconds = int(rules.OUTAGE_LEASES * BOUNDS.lease_seconds) + 10
+    story.acquire("a/0", 1, seconds, token=1, timeout=5)
+    for at in range(seconds):
+        story.tell(at, "a", NOTE, "overloaded")
+    assert "timeouts" in broken(story.history())
+
+
 def test_only_a_contender_that_the_application_has_blocked_may_exceed_its_timeout() -> None:
     for contenders, ended, excused in [(["a/0"], 8, True), (["a/0"], 2.1, False), ([], 8, False)]:
         story = Story()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fencedlock._core.stalls import STALL_SECONDS
+from fencedlock._core.stalls import RECOVERY_SECONDS, STALL_SECONDS
 from tests.tools.faults.history import (
     FAIL,
     OK,
@@ -29,8 +29,8 @@ from tests.tools.faults.history import (
 from tests.tools.faults.new_names import MIN_IDLE_SECONDS
 from tests.tools.faults.shared_locks import MULTI, PARTS
 
-AFTER_STALL_SECONDS = 2.0
-"""How long a caller may take to repeat its request after a long stall."""
+OUTAGE_LEASES = 20
+"""The ``outage_timeout`` of the contenders, in leases."""
 
 
 MAX_SHOWN = 20
@@ -716,10 +716,11 @@ def timeouts(history: History, bounds: Bounds) -> Found:
     """An acquire with a timeout returns in time, whatever happens.
 
     Only the time does not count in which the caller was frozen, or blocked by the application.
-    After a long stall, the caller may repeat its request (decision 42). The timeout of a MultiLock
-    limits only the wait for busy locks, so over a delayed link each of its locks may be late.
+    A call may also go on for as long as its process is busy (decision 42). The timeout of a
+    MultiLock limits only the wait for busy locks, so over a delayed link each of them may be late.
     """
     blocks = _blocks(history)
+    busy_times = functools.cache(functools.partial(_busy_times, history))
     for operation in history.operations:
         timeout = operation.given.get("timeout")
         if operation.what not in WAITS or timeout is None:
@@ -739,9 +740,12 @@ def timeouts(history: History, bounds: Bounds) -> Found:
         own = [each for each in blocks[process_of(who)] if who in each.given["contenders"]]
         frozen_seconds = _frozen_seconds(history, who, invoked, returned)
         excused_seconds = frozen_seconds + _blocked_seconds(own, invoked, returned)
-        if excused_seconds > STALL_SECONDS:
-            excused_seconds += AFTER_STALL_SECONDS
-        if late > excused_seconds:
+        busy_until = invoked + timeout
+        for begun, ended in busy_times(process_of(who)):
+            if begun <= busy_until + slack_seconds:  # Otherwise the call should have returned.
+                busy_until = max(busy_until, ended)
+        busy_seconds = min(busy_until - invoked - timeout, OUTAGE_LEASES * bounds.lease_seconds)
+        if late > max(excused_seconds, busy_seconds):
             yield (
                 f"{_did(operation)} with timeout {timeout} was {late + slack_seconds:.3f} s late"
             )
@@ -1021,6 +1025,28 @@ def _blocks(history: History) -> dict[str, list[Operation]]:
         if operation.what == "blocked":
             found[process_of(operation.who)].append(operation)
     return found
+
+
+def _busy_times(history: History, process: str) -> list[tuple[float, float]]:
+    """Return the begin and the end of each time in which a process may count as busy, in order."""
+    blocks = _blocks(history)[process]
+    stalled = [(each.invoked, each.returned) for each in blocks if each.given["contenders"]]
+    stalled += [
+        (fault.begun, fault.healed)
+        for fault in history.faults
+        if fault.name.startswith("freeze-client") and fault.hits(process)
+    ]
+    after_stalls = [
+        (begun, ended + RECOVERY_SECONDS)
+        for begun, ended in stalled
+        if ended - begun > STALL_SECONDS
+    ]
+    overloads = [
+        (note.at - STALL_SECONDS, note.at + STALL_SECONDS)
+        for note in history.notes
+        if note.what == "overloaded" and note.who == process
+    ]
+    return sorted(after_stalls + overloads)
 
 
 def _blocked_seconds(blocks: Iterable[Operation], begun: float, ended: float) -> float:

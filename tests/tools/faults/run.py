@@ -89,6 +89,8 @@ class Report:
     """The number of grants that one thread or task has handed to another."""
     reads: int = 0
     """The number of checked transactions that readers have completed."""
+    longest_link_lag_seconds: float = 0.0
+    """For how long the run's own links have stood still. That is no fault of the library."""
     shared_locks: bool = False
     slow_links: Coverage | None = None
     sharing: busy_service.Sharing | None = None
@@ -101,7 +103,8 @@ class Report:
             f"{self.losses} lost, {self.reads} reads, {self.writes} writes, "
             f"{self.refused_writes} refused, {self.faults} faults, {self.overlaps} excused "
             f"overlaps, grants in {self.activity.seconds_with_grant} of {self.activity.seconds} s, "
-            f"stall {self.longest_stall_seconds:.2f} s, {len(self.violations)} violations"
+            f"stall {self.longest_stall_seconds:.2f} s, "
+            f"links lagged {self.longest_link_lag_seconds:.2f} s, {len(self.violations)} violations"
         )
 
 
@@ -325,7 +328,7 @@ class Run:
             self.target.install(new_names.shortened_ddl(ddl, self.schedule.idle_seconds))
         if self.replay is not None:
             self._open.enter_context(self.replay)
-        network = Network()
+        network = Network(on_lag=lambda seconds: self.note("links lagged", seconds=seconds))
         self._open.callback(network.close)
         for number in range(SLOTS):
             host = self._host() if number == SLOTS - 1 and "partition" in names else None
@@ -536,6 +539,10 @@ class Run:
             overlaps=sum(excused for _, _, excused in overlaps(history)),
             longest_stall_seconds=max(
                 (ended - begun for begun, ended, _ in stalls(history)), default=0.0
+            ),
+            longest_link_lag_seconds=max(
+                (note.data["seconds"] for note in history.notes if note.what == "links lagged"),
+                default=0.0,
             ),
             activity=history.activity,
             new_names=new_names.usage(history),

@@ -16,6 +16,8 @@ from typing import Any
 UP, DOWN = "up", "down"
 """The directions: to the server, and back from it."""
 
+LAG_SECONDS = 0.1
+
 
 class Link:
     """All connections of one process to one server."""
@@ -215,13 +217,25 @@ class _Pair:
 
 
 class Network:
-    """All links of a run, and the thread in which they work."""
+    """All links of a run, and the thread in which they work.
 
-    def __init__(self) -> None:
+    If that thread stands still, all clients lose their server although no fault was injected.
+    ``on_lag`` is called with the length of each such time of at least :data:`LAG_SECONDS`.
+    """
+
+    def __init__(self, on_lag: Callable[[float], object] = lambda _seconds: None) -> None:
         self.loop = asyncio.new_event_loop()
         self._links: list[Link] = []
         self._thread = threading.Thread(target=self.loop.run_forever, name="links", daemon=True)
         self._thread.start()
+        self._watch = asyncio.run_coroutine_threadsafe(self._watch_lag(on_lag), self.loop)
+
+    async def _watch_lag(self, on_lag: Callable[[float], object]) -> None:
+        while True:
+            due_at = self.loop.time() + LAG_SECONDS
+            await asyncio.sleep(LAG_SECONDS)
+            if (seconds := self.loop.time() - due_at) >= LAG_SECONDS:
+                on_lag(seconds)
 
     def link(self, target: Callable[[], int], rng: random.Random, host: str = "127.0.0.1") -> Link:
         self._links.append(Link(self.loop, target, rng, host))
