@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 import inspect
 import math
+import sys
 import textwrap
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -25,7 +27,7 @@ def eventually(condition: Callable[[], Any], timeout: float = 60) -> Any:
 
 
 def describe_wait(condition: Callable[[], Any], value: object, seconds: float) -> str:
-    """Say what a test has waited for in vain, its last value, and the variables that it reads."""
+    """Describe a condition that has stayed false, its variables, and the library's threads."""
     try:
         source = textwrap.dedent(inspect.getsource(condition)).strip()
     except (OSError, TypeError):  # It is built in, or a partial object.
@@ -34,6 +36,11 @@ def describe_wait(condition: Callable[[], Any], value: object, seconds: float) -
     if inspect.isfunction(condition):
         for name, each in inspect.getclosurevars(condition).nonlocals.items():
             lines.append(f"{name} = {each!r:.300}")
+    for thread in threading.enumerate():
+        frame = sys._current_frames().get(thread.ident or 0)
+        if frame is not None and thread.name.startswith("fencedlock"):
+            places = [f"{each.name}:{each.lineno}" for each in traceback.extract_stack(frame, 8)]
+            lines.append(f"{thread.name} is in {' > '.join(places)}")
     return "\n".join(lines)
 
 
