@@ -210,7 +210,7 @@ def test_each_failed_seed_of_a_cluster_is_named(
     frozen = own_server()
     frozen.freeze()
     empty = own_server(cluster_enabled="yes")
-    failures = {frozen.port: SILENT, free_port(): "refused", empty.port: "--cluster create"}
+    failures = {frozen.port: SILENT, free_port(): "refused", empty.port: "in the URL"}
     client = connect("redis+cluster://" + ",".join(f"127.0.0.1:{port}" for port in failures))
     text = error_of(partial(acquire, client), *map(at, failures, failures.values()))
     assert "check the address" not in text

@@ -115,6 +115,21 @@ def test_a_sentinel_that_refuses_a_check_is_not_called_unavailable(
     assert "outlast a failover" in report.ok
 
 
+def test_a_planned_failover_that_the_client_would_not_hear_is_reported(
+    own_server: OwnServer, doctor: Doctor
+) -> None:
+    service = own_server("sentinel").service
+    one_address = f"redis+sentinel://127.0.0.1:{service.sentinels[0].port}/{service.name}/0"
+    assert "list each sentinel in the URL, which has 1 of 3" in doctor(one_address).warning
+    rules = "+sentinel|master +sentinel|get-master-addr-by-name"
+    for sentinel in service.sentinels:
+        with redis.Redis(port=sentinel.port) as raw:
+            raw.execute_command("ACL", "SETUSER", "joe", "on", ">secret", *rules.split())
+    warning = doctor(f"{service.url}?sentinel_username=joe&sentinel_password=secret").warning
+    assert warning.count("may not subscribe") == warning.count("pause the writes") == 3
+    assert "planned failover" not in doctor(service.url).warning
+
+
 @pytest.mark.slow
 def test_the_checks_continue_after_the_test_lock_has_timed_out(
     own_server: OwnServer, doctor: Doctor

@@ -23,6 +23,11 @@ PROBE_FRACTION = 1 / 4
 
 _FAILOVER = "whether leases outlast a failover"
 
+_UNHEARD_FAILOVER = "a planned failover can give a held lock to a second holder, because"
+_PAUSE_WRITES = (
+    "In any case, pause the writes before such a failover, as fencedlock's maintenance guide shows"
+)
+
 _MIGRATING_SLOT = re.compile(rb"\[(\d+)-[<>]-")
 """Matches a slot that is being exported or imported, in the reply to ``CLUSTER NODES``."""
 
@@ -244,12 +249,26 @@ def _sentinel_risks(diagnosis: Diagnosis, sentinels: Sentinels) -> list[str]:
     """Check that every sentinel responds, and ask the first one whether a failover would work."""
     risks = []
     working = []
+    count = 0
     for client in sentinels.clients():
         try:
-            client.sentinel_master(sentinels.service_name)
+            count = 1 + client.sentinel_master(sentinels.service_name)["num-other-sentinels"]
             working.append(client)
+            sentinels.try_subscribing(client)
         except Exception as error:
-            risks.append(f"the sentinel {address_of(client)} can't be used: {error}")
+            if client in working and sentinels.is_refusal(error):
+                risks.append(
+                    f"{_UNHEARD_FAILOVER} the user of the sentinel {address_of(client)} may not "
+                    f"subscribe to its events: grant +subscribe and allchannels. {_PAUSE_WRITES}"
+                )
+            else:
+                risks.append(f"the sentinel {address_of(client)} can't be used: {error}")
+    if len(sentinels.clients()) < count:
+        risks.append(
+            f"{_UNHEARD_FAILOVER} only the sentinel that performs it announces it in time: list "
+            f"each sentinel in the URL, which has {len(sentinels.clients())} of {count}. "
+            f"{_PAUSE_WRITES}"
+        )
     if working:
         risks += _failover_risks(diagnosis, working[0], sentinels.service_name)
     return risks

@@ -59,6 +59,9 @@ Sentinels inform each other of a failover within two seconds.
 PAUSE_SECONDS = 0.5
 """The delay before a retry after subscribing to a sentinel has failed."""
 
+REFUSED_SECONDS = 60.0
+"""That delay if the sentinel's user may not subscribe."""
+
 REPLACEMENT_SECONDS = 3.0
 """The longest time for which the client avoids a healthy master that is being replaced.
 
@@ -140,6 +143,7 @@ class Sentinels:
         self._clients = [
             _own_client(each, package, self._sockets) for each in pool.sentinel_manager.sentinels
         ]
+        self._package = package
         self._contact = contact
         self._forced_host = _forced_master_host(pool.sentinel_manager)
         self._master: _Master | None = None
@@ -389,7 +393,21 @@ class Sentinels:
                 self._read_messages(client)
             except Exception as error:
                 logger.debug("can't subscribe to a sentinel: %s", error)
-                sleep(PAUSE_SECONDS)
+                seconds = REFUSED_SECONDS if self.is_refusal(error) else PAUSE_SECONDS
+                pause = Deadline(seconds)
+                while pause.left() and not self._closed:
+                    sleep(PAUSE_SECONDS)
+
+    def is_refusal(self, error: Exception) -> bool:
+        """Return True if a sentinel's ACL has denied a command or a channel."""
+        return isinstance(error, import_module(self._package).exceptions.NoPermissionError)
+
+    @staticmethod
+    def try_subscribing(client: RedisClient) -> None:
+        """Raise the client's error if this sentinel refuses the subscription to its events."""
+        with closing(client.pubsub()) as channel:
+            channel.subscribe(*_EVENTS)
+            channel.get_message(timeout=REQUEST_SECONDS)
 
     def _read_messages(self, client: RedisClient) -> None:
         with closing(client.pubsub()) as channel:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -14,6 +15,8 @@ import fencedlock
 from fencedlock import ConfigurationError
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis import sentinels
+from fencedlock._backends.redis import sentinels as sentinels_module
+from fencedlock._backends.redis.sentinels import Sentinels
 from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.hand_offs import notified_hand_off
@@ -317,3 +320,32 @@ def test_the_doctor_reports_why_no_failover_is_possible(
     for server in service.servers[1:]:
         server.kill()
     eventually(lambda: "no replica can take over" in output())
+
+
+def test_a_client_that_may_not_subscribe_does_not_keep_trying(
+    own_server: Callable[..., Any], connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = own_server("sentinel").service
+    rules = "+sentinel|master +sentinel|get-master-addr-by-name"
+    for sentinel in service.sentinels:
+        with redis.Redis(port=sentinel.port) as raw:
+            raw.execute_command("ACL", "SETUSER", "joe", "on", ">secret", *rules.split())
+    pauses = []
+    tries = []
+    read_messages = Sentinels._read_messages
+
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        time.sleep(seconds)
+
+    def try_reading(sentinels: Sentinels, client: Any) -> None:
+        tries.append(client)
+        read_messages(sentinels, client)
+
+    monkeypatch.setattr(sentinels_module, "PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(sentinels_module, "REFUSED_SECONDS", 600)
+    monkeypatch.setattr(sentinels_module, "sleep", pause)
+    monkeypatch.setattr(Sentinels, "_read_messages", try_reading)
+    connect(f"{service.url}?sentinel_username=joe&sentinel_password=secret").ping()
+    eventually(lambda: len(pauses) > 30 and len(tries) >= 3)
+    assert len(tries) == 3

@@ -355,7 +355,8 @@ class Topology:
         if not found:
             raise BackendUnavailableError(
                 "the cluster can't store locks, because no cluster slots are assigned to any node "
-                f"that {where} knows. Set it up with redis-cli --cluster create"
+                f"that {where} knows. If that node has left its cluster, put other nodes in the "
+                "URL. To set up a new cluster, use redis-cli --cluster create"
             )
         return found
 
