@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import suppress
 from typing import ParamSpec
 
 from fencedlock._platform.log import logger
@@ -33,6 +34,7 @@ def restart_after_errors(loop: Callable[_P, None]) -> Callable[_P, None]:
                 if repr(error) != previous:
                     logger.exception("unexpected error in a background thread; continuing")
                 previous = repr(error)
-            sleep(PAUSE_SECONDS)
+            with suppress(MemoryError):  # Such errors rarely come alone.
+                sleep(PAUSE_SECONDS)
 
     return run

@@ -481,3 +481,21 @@ def test_an_error_that_repeats_is_logged_once(
 
     in_service_thread(loop)
     assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [ValueError, KeyError]
+
+
+def test_a_loop_survives_a_second_error_during_its_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = [MemoryError(), MemoryError()]
+    runs = []
+
+    def fail(*_: object) -> None:
+        if errors:
+            raise errors.pop()
+
+    @restarts.restart_after_errors
+    def loop() -> None:
+        fail()
+        runs.append("ended")
+
+    monkeypatch.setattr(restarts, "sleep", fail)
+    loop()
+    assert runs == ["ended"]

@@ -93,6 +93,7 @@ class Inbox:
         pause = 0.0
         while not self._closed.wait(pause):
             began_at = now_seconds()
+            forks = self._connections.forks
             try:
                 self._read_until_cut()
             except BackendUnavailableError as error:
@@ -108,7 +109,8 @@ class Inbox:
             except Exception:
                 logger.exception("unexpected error while listening for lock releases; continuing")
             self._was_tried.set()
-            if now_seconds() - began_at > MAX_PAUSE_SECONDS:
+            was_cut_by_fork = forks != self._connections.forks
+            if was_cut_by_fork or now_seconds() - began_at > MAX_PAUSE_SECONDS:
                 pause = 0.01
             else:
                 pause = min(MAX_PAUSE_SECONDS, 2 * pause + 0.01)

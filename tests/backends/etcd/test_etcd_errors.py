@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from threading import Event
+from threading import Condition, Event
 
 import grpc
 import pytest
 
 import fencedlock
 from fencedlock._backends.etcd.rpc import connections as connections_module
+from fencedlock._backends.etcd.rpc.attempts import Attempt
 from fencedlock._backends.etcd.rpc.connections import Connections
 from fencedlock._backends.etcd.rpc.methods import TXN
 from fencedlock._backends.etcd.rpc.settings import Settings
@@ -42,6 +43,7 @@ OUTAGES = [
     ("FAILED_PRECONDITION", "etcdserver: not leader"),
     ("FAILED_PRECONDITION", "etcdserver: not capable"),
     ("FAILED_PRECONDITION", "etcdserver: rpc not supported for learner"),
+    ("UNIMPLEMENTED", "Received http2 header with status: 404"),  # from a proxy without a route
 ]
 REFUSALS = [
     ("INVALID_ARGUMENT", "etcdserver: too many operations in txn request"),
@@ -152,3 +154,52 @@ def test_a_learner_in_the_url_is_skipped(
             assert client.inspect("x").locked
     finally:
         learner.kill()
+
+
+def test_a_404_from_a_server_that_has_never_worked_points_to_the_address(
+    wire: EtcdProxy, connect: Connect
+) -> None:
+    no_route = (grpc.StatusCode.UNIMPLEMENTED, "Received http2 header with status: 404")
+    wire.errors = itertools.repeat(no_route)
+    lock = fencedlock.Lock("x", client=connect(wire.url, outage_timeout=600))
+    with pytest.raises(fencedlock.BackendUnavailableError, match="check the address"):
+        lock.acquire()
+
+
+def test_a_member_that_has_just_failed_is_not_called_untried(
+    wire: EtcdProxy, connect: Connect
+) -> None:
+    dead = f"127.0.0.1:{free_port()}"
+    client = connect(f"etcd://{dead},127.0.0.1:{wire.port}")
+    client.ping()
+    wire.errors = itertools.repeat((grpc.StatusCode.UNAVAILABLE, "gone"))
+    with pytest.raises(fencedlock.BackendUnavailableError, match=f"{dead} last failed"):
+        client._state.backend.ping(0.0)  # There is no time to try the other member.
+
+
+def test_a_memory_error_in_grpc_abandons_the_channel(
+    etcd_server: EtcdServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """gRPC may have kept the mutex of the channel, which would block the heartbeat forever."""
+    channels = []
+
+    class FailingCondition(Condition):
+        def __exit__(self, *_: object) -> None:
+            raise MemoryError
+
+    mutex = FailingCondition()
+
+    def fail(attempt: Attempt) -> None:
+        channels.append(attempt.channel)
+        with mutex:
+            pass
+
+    with closing(etcd_server.connections()) as connections:
+        with pytest.raises(MemoryError):
+            connections.run(fail, 60)
+        assert mutex.acquire(blocking=False)
+        with closing(channels[0].raw):
+            monkeypatch.setattr(channels[0], "_opened", None)  # Any further use of it fails.
+            assert connections.was_disconnected()
+            assert connections.run(lambda attempt: attempt.channel, 60).response is not channels[0]
+            connections.close()

@@ -116,6 +116,9 @@ class Failures:
                 failure = failures[index]
                 text = self._describe(endpoint, failure, was_reached=was_reached)
                 texts.append(self.connecting[index].quoted_in(text) if failure.was_silent else text)
+            elif earlier := self._latest.get(index):  # Another call has succeeded since then.
+                seconds = now_seconds() - earlier.at
+                texts.append(f"etcd at {endpoint} last failed {seconds:.0f} s ago")
             else:
                 texts.append(f"etcd at {endpoint} has not been tried yet")
         if not leaderless:
@@ -128,9 +131,10 @@ class Failures:
     def _describe(self, endpoint: str, failure: _Failure, *, was_reached: bool) -> str:
         """Describe one failure. If any endpoint ``was_reached``, the URL is not in doubt."""
         details = failure.details.rpartition("last error: ")[2]
-        if self._contact.is_made or failure.was_connected:
-            return f"etcd at {endpoint} did not respond: {details}"
         advice = self._advice_for(failure)
+        if self._contact.is_made or failure.was_connected:
+            text = f"etcd at {endpoint} did not respond: {details}"
+            return f"{text}; {advice}" if advice else text
         if not advice:
             return (
                 f"can't connect to etcd at {endpoint} in time: {details}; it may be unreachable or "

@@ -12,6 +12,9 @@ _UNKNOWN_NAME = re.compile("errors resolving|DNS resolution failed")
 NOT_CONNECTED = "failed to connect to all addresses"
 """Begins the text of a call that was not sent. The rest says why, and may describe a timeout."""
 
+NO_ROUTE = "http2 header with status: 404"
+"""Is in the text of a call that a proxy has not forwarded. etcd itself always responds with 200."""
+
 _ADVICE = {
     "(?i)refused|No route to host|unreachable": "check the address, and that etcd is running",
     "HTTP/2|http1|ALPN": (
@@ -32,6 +35,8 @@ def advice_for(details: str, *, uses_tls: bool) -> str:
     """Return what to check after this error of gRPC, or nothing if etcd may only be slow."""
     if _UNKNOWN_NAME.search(details):
         return "check the host name"
+    if NO_ROUTE in details:
+        return "this is a web server or a proxy without a route to etcd: check the address"
     if NOT_CONNECTED not in details:
         return ""
     for pattern, advice in _ADVICE.items():

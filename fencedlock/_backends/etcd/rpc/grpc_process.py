@@ -9,7 +9,9 @@ from __future__ import annotations
 import gc
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -75,6 +77,19 @@ def is_disconnected(channel: object) -> bool:
         return bool(_cython_channel(channel).check_connectivity_state(False) != _CHANNEL_READY)
     except (AttributeError, ValueError):
         return False  # The channel is of an unknown class, or it has been closed.
+
+
+def release_leaked_mutexes(error: BaseException) -> None:
+    """Release the mutexes that an error has left to this thread on its way out of gRPC.
+
+    gRPC guards each channel with a ``Condition``, whose ``__enter__`` and ``__exit__`` are Python
+    code and can fail halfway. A heartbeat that waits for that mutex could never report a loss.
+    """
+    for frame, _line in traceback.walk_tb(error.__traceback__):
+        condition = frame.f_locals.get("self")
+        if isinstance(condition, threading.Condition):
+            with suppress(RuntimeError):  # This thread does not have it.
+                condition.release()
 
 
 def _is_open(channel: object) -> bool:
