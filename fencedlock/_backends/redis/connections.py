@@ -375,7 +375,8 @@ class Connections:
             if wire is not None:
                 timed_out = self._connector.is_timeout(error)
                 cut = self._connector.is_cut(error)
-                was_closed = cut and (wire.has_replied or wire.generation != self._generation)
+                was_idle = wire.has_replied or wire.is_spare
+                was_closed = cut and (was_idle or wire.generation != self._generation)
                 probe_failed = timed_out and wire.timeout_seconds < timeout_seconds
                 if now_seconds() < until and (was_closed or probe_failed):
                     self._callbacks.on_failure()
@@ -521,6 +522,7 @@ class Connections:
             opening.abandon(self._add_idle)
 
     def _add_idle(self, wire: Wire) -> None:
+        wire.became_spare()
         self._idle.append(wire)
         self._wake_waiters_or_close()
 

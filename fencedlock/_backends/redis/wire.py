@@ -144,6 +144,7 @@ class Wire:
         "connect_seconds",
         "generation",
         "has_replied",
+        "is_spare",
         "sock",
         "timeout_seconds",
         "used_at",
@@ -165,6 +166,8 @@ class Wire:
         self.used_at: float = 0.0
         """The local time at which the last successful request was sent, or the connection opened.
         """
+        self.is_spare: bool = False
+        """True if the connection has been idle before its first request."""
         self.has_replied: bool = False
         """True once a request got a reply.
 
@@ -203,6 +206,10 @@ class Wire:
         limit_waiting(self.sock, timeout_seconds)
         self._first_poll_ms = 1000 * min(timeout_seconds, SLICE_SECONDS)
         self.timeout_seconds = timeout_seconds
+
+    def became_spare(self) -> None:
+        """Record that the request for which the connection was opened does not need it any more."""
+        self.is_spare = True
 
     def replied(self, asked_at: float) -> None:
         """Record that the request that was sent at this local time got its reply."""
