@@ -8,7 +8,6 @@ from contextlib import closing
 from typing import Any, NamedTuple
 
 import pytest
-import redis
 
 import fencedlock
 from fencedlock._backends.etcd.rpc.messages import messages
@@ -105,10 +104,7 @@ def test_a_sentinel_that_refuses_a_check_is_not_called_unavailable(
 ) -> None:
     service = own_server("sentinel").service
     rules = "+sentinel|master +sentinel|get-master-addr-by-name +subscribe allchannels"
-    for sentinel in service.sentinels:
-        with redis.Redis(port=sentinel.port) as raw:
-            raw.execute_command("ACL", "SETUSER", "joe", "on", ">secret", *rules.split())
-    report = doctor(f"{service.url}?sentinel_username=joe&sentinel_password=secret")
+    report = doctor(service.url_for_new_user(rules))
     assert "the sentinel " not in report.warning
     assert "a replica that can take over" in report.skipped
     assert "enough sentinels" in report.skipped
@@ -122,10 +118,7 @@ def test_a_planned_failover_that_the_client_would_not_hear_is_reported(
     one_address = f"redis+sentinel://127.0.0.1:{service.sentinels[0].port}/{service.name}/0"
     assert "list each sentinel in the URL, which has 1 of 3" in doctor(one_address).warning
     rules = "+sentinel|master +sentinel|get-master-addr-by-name"
-    for sentinel in service.sentinels:
-        with redis.Redis(port=sentinel.port) as raw:
-            raw.execute_command("ACL", "SETUSER", "joe", "on", ">secret", *rules.split())
-    warning = doctor(f"{service.url}?sentinel_username=joe&sentinel_password=secret").warning
+    warning = doctor(service.url_for_new_user(rules)).warning
     assert warning.count("may not subscribe") == warning.count("pause the writes") == 3
     assert "planned failover" not in doctor(service.url).warning
 

@@ -327,9 +327,6 @@ def test_a_client_that_may_not_subscribe_does_not_keep_trying(
 ) -> None:
     service = own_server("sentinel").service
     rules = "+sentinel|master +sentinel|get-master-addr-by-name"
-    for sentinel in service.sentinels:
-        with redis.Redis(port=sentinel.port) as raw:
-            raw.execute_command("ACL", "SETUSER", "joe", "on", ">secret", *rules.split())
     pauses = []
     tries = []
     read_messages = Sentinels._read_messages
@@ -346,6 +343,6 @@ def test_a_client_that_may_not_subscribe_does_not_keep_trying(
     monkeypatch.setattr(sentinels_module, "REFUSED_SECONDS", 600)
     monkeypatch.setattr(sentinels_module, "sleep", pause)
     monkeypatch.setattr(Sentinels, "_read_messages", try_reading)
-    connect(f"{service.url}?sentinel_username=joe&sentinel_password=secret").ping()
+    connect(service.url_for_new_user(rules)).ping()
     eventually(lambda: len(pauses) > 30 and len(tries) >= 3)
     assert len(tries) == 3
