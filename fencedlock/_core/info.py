@@ -195,10 +195,5 @@ class Detail(Enum):
 
     This saves one request for each lease on etcd.
     """
-    QUEUE = auto()
-    """For the takeover. Like ``NO_LEASES``, but the blockers may also be missing.
-
-    This saves a scan of ``pg_locks`` on PostgreSQL.
-    """
     LOCK_HOLDER = auto()
-    """Like ``QUEUE``, but the waiters and a shared lock's holders may also be missing."""
+    """Like ``NO_LEASES``, but waiters, blockers and a shared lock's holders may be missing."""

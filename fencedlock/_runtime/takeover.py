@@ -1,5 +1,8 @@
 """Frees the lock of a process on this host that has ended, without waiting for its lease to expire.
 
+Only clients of ``embedded://`` do this, because two hosts can share any other server. Clones of a
+virtual machine look like one host, and each would take the other's processes for dead.
+
 The id of each claim identifies its process. A waiter asks the server once who is ahead of it. From
 then on, it only checks locally whether those processes still exist. A waiter that is far back in
 the queue first leaves this to the waiters ahead. Decision 17 has the reasons.
@@ -9,10 +12,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from functools import cache, partial
 
-from fencedlock._core.claims import BoundLock, Claim, QueuedLock, client_id_of
+from fencedlock._core.claims import BoundLock, Claim, client_id_of
 from fencedlock._core.info import Detail, grant_of
 from fencedlock._core.messages import who
 from fencedlock._platform.clock import Deadline, now_seconds
@@ -41,7 +44,7 @@ INSPECT_SECONDS = 0.5
 """The timeout for asking who holds a lock, and for freeing it."""
 
 ERROR_PAUSE_SECONDS = 2.0
-"""How long a server is left alone after such a request has failed."""
+"""How long the server is left alone after such a request has failed."""
 
 REST_FACTOR = 100
 """A lock that was costly to inspect is left alone for this multiple of the CPU time that it took.
@@ -100,7 +103,7 @@ def take_over(
     claim_id: str = "",
     has_ended: Callable[[Neighbour], bool] | None = None,
 ) -> list[Neighbour] | None:
-    """End every hold of this lock whose process has ended, and remove such waiters on etcd.
+    """End every hold of this lock whose process has ended, if the client takes over at all.
 
     ``has_ended`` lets the calls for several locks share their checks of a process.
 
@@ -108,10 +111,12 @@ def take_over(
         The other processes on this host that may hold the lock before the claim ``claim_id`` does,
         beginning with the nearest in the queue. None if a request has failed.
     """
+    if not state.takes_over:
+        return []
     has_ended = has_ended or cache(Neighbour.has_ended)  # one process may hold many permits
     processes: list[Neighbour | None] = []
     try:
-        info = bound.inspect(timeout_seconds, Detail.QUEUE)
+        info = bound.inspect(timeout_seconds)
         for holder in info.holders:
             process = neighbour_of(holder.acquisition_id, state.client_id)
             if process is None or not has_ended(process):
@@ -128,14 +133,9 @@ def take_over(
                 logger.warning(
                     text, bound.name, who(holder.holder.partition(" ")[0]), holder.token_number
                 )
-        waiters = [waiter.acquisition_id for waiter in info.waiters]
-        if isinstance(bound, QueuedLock):
-            neighbours = {each: neighbour_of(each, state.client_id) for each in waiters}
-            dead = {each for each, process in neighbours.items() if process and has_ended(process)}
-            if dead:
-                bound.remove_waiters(dead, timeout_seconds)
     except FencedLockError:
         return None
+    waiters = [waiter.acquisition_id for waiter in info.waiters]
     # All waiters of a shared lock count, because one with a larger limit may overtake the claim.
     if info.kind == "lock" and claim_id in waiters:
         waiters = waiters[: waiters.index(claim_id)]
@@ -153,8 +153,8 @@ class LivenessMonitor:
         self._state = state
         self._ahead: dict[Claim, list[Neighbour] | None] = {}
         """The processes ahead of each watched claim, or None if the server was not asked yet."""
-        self._pause_until: dict[Hashable, float] = {}
-        """For each server that has failed, the time until which it is not asked."""
+        self._pause_until = 0.0
+        """The time until which the server is not asked, because a request has failed."""
         self._rest_until: dict[BoundLock, float] = {}
         """For each crowded lock, the time until which it is inspected only if a process ends."""
         self._earliest_check_at = 0.0
@@ -193,12 +193,11 @@ class LivenessMonitor:
             if not time_slice.left():
                 cost /= BACKLOG_SPEEDUP
                 break
-            server = self._state.backend.server_of(claim.bound)
-            if now >= self._pause_until.get(server, 0.0):
+            if now >= self._pause_until:
                 found = self._take_over(claim, min(INSPECT_SECONDS, spare_seconds() / 2), has_ended)
                 if found is None:
                     self._ahead[claim] = None
-                    self._pause_until[server] = now + ERROR_PAUSE_SECONDS
+                    self._pause_until = now + ERROR_PAUSE_SECONDS
                 else:
                     self._ahead[claim] = [process for process in found if process not in ended]
         self._earliest_check_at = now + LIVENESS_CHECK_SECONDS * cost

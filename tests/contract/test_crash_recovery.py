@@ -1,4 +1,4 @@
-"""Takeover: the lock of a process that dies on this host is freed before its lease expires.
+"""Takeover: on ``embedded://``, the lock of a process that dies is freed before its lease expires.
 
 The leases here are longer than the tests.
 """
@@ -19,9 +19,9 @@ from pathlib import Path
 import pytest
 
 import fencedlock
-from fencedlock._core.capabilities import Feature
 from fencedlock._platform import liveness
 from fencedlock._runtime import takeover
+from tests.support.any_server import WITH_TAKEOVER
 from tests.support.contenders import Contender
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import LockServer
@@ -35,7 +35,22 @@ def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
     return connect(backend.url, ttl=600)
 
 
+@pytest.mark.not_in_memory
+def test_no_other_server_takes_over_because_the_holder_may_run_in_a_clone_of_this_host(
+    client: fencedlock.Client, contender: NewContender, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holder = contender("process", client)
+    assert holder.ask("acquire", name)
+    monkeypatch.setattr(liveness.Neighbour, "has_pid", lambda _: False)
+    lock = fencedlock.RLock(name, client=client)
+    assert not lock.acquire(False)
+    assert not lock.acquire(timeout=0.3)
+    takeover.take_over(client._state, client._state.backend.bind_lock(name), 60)
+    holder.ask("release", name)
+
+
 @pytest.mark.smoke
+@WITH_TAKEOVER
 def test_a_non_blocking_acquire_takes_over_from_a_killed_holder(
     client: fencedlock.Client, contender: NewContender, other: Contender, name: str
 ) -> None:
@@ -50,6 +65,7 @@ def test_a_non_blocking_acquire_takes_over_from_a_killed_holder(
     assert other.ask("token", name) > token
 
 
+@WITH_TAKEOVER
 def test_a_waiter_takes_over_from_a_holder_killed_after_a_hand_off(
     client: fencedlock.Client, contender: NewContender, other: Contender, name: str
 ) -> None:
@@ -63,7 +79,7 @@ def test_a_waiter_takes_over_from_a_holder_killed_after_a_hand_off(
     assert other.ask("abandoned", name)
 
 
-@pytest.mark.needs(Feature.DETACH)
+@WITH_TAKEOVER
 def test_a_lock_detached_just_before_a_crash_is_not_taken_over(
     client: fencedlock.Client, contender: NewContender, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,7 +96,7 @@ def test_a_lock_detached_just_before_a_crash_is_not_taken_over(
     assert client.inspect(name).detached
 
 
-@pytest.mark.needs(Feature.LOCK_DELAY)
+@WITH_TAKEOVER
 def test_lock_delay_prevents_a_takeover(
     backend: LockServer,
     client: fencedlock.Client,
@@ -102,7 +118,7 @@ os._exit(not lock.acquire())
 
 
 @pytest.mark.parametrize("proc", [[], ["--mount-proc"]])
-@pytest.mark.not_in_memory
+@WITH_TAKEOVER
 def test_a_holder_in_another_pid_namespace_is_not_taken_over(
     proc: list[str], backend: LockServer, client: fencedlock.Client, name: str
 ) -> None:
@@ -146,7 +162,7 @@ def take_turns(url: str, name: str, log: Path) -> None:
 
 
 @pytest.mark.timeout(300 + KILLS)
-@pytest.mark.not_in_memory
+@WITH_TAKEOVER
 def test_killing_holders_preserves_exclusion_and_token_order(
     backend: LockServer, name: str, tmp_path: Path
 ) -> None:

@@ -16,11 +16,6 @@ PROMPT_SECONDS = 1.5
 """How soon a waiter gets a free lock on a busy machine. A keepalive would take 3.3 s."""
 
 
-@pytest.fixture(autouse=True)
-def _as_on_another_host(client: fencedlock.Client) -> None:
-    client._state.takes_over = False
-
-
 def kill_waiter(
     backend: LockServer, client: fencedlock.Client, name: str, doomed: Contender
 ) -> None:

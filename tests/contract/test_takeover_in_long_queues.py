@@ -1,7 +1,7 @@
 """A waiter that is far back in a queue leaves the takeover to the waiters ahead, for a while.
 
-The leases here are longer than the tests. The waiters ahead never take over, as if they ran on
-other hosts.
+The leases here are longer than the tests. The waiters ahead never take over, as if they ran in
+other containers.
 """
 
 from __future__ import annotations
@@ -9,29 +9,22 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import fencedlock
-from fencedlock._backends.postgresql.schema import DDL
+from fencedlock._backends.embedded.server import EmbeddedServer
 from fencedlock._backends.redis.scripts import scripts_of
-from fencedlock._core.capabilities import Feature
-from fencedlock._platform import liveness
 from fencedlock._runtime import takeover
-from tests.backends.postgresql.databases import Database
 from tests.support.actors import Actor, NewActor
+from tests.support.any_server import WITH_TAKEOVER
 from tests.support.contenders import Contender, visit
-from tests.support.fixture_types import Connect, NewContender, ServerOf
+from tests.support.fixture_types import Connect, NewContender
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
-
-pytestmark = [
-    pytest.mark.not_in_memory,
-    pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc"),
-]
 
 SHORT = takeover.FEW_PROCESSES - 1
 LONG = 8
@@ -53,7 +46,6 @@ class Crowd:
         self._client = client
         self._cls = cls
         self._threads = ThreadPoolExecutor(SHORT + LONG)
-        self._locks: list[object] = []
         client._state.takes_over = False
 
     def line_up(self, name: str, waiters: int) -> None:
@@ -68,7 +60,6 @@ class Crowd:
     def join(self, actor: Actor, name: str) -> Future[Any]:
         """Let the actor wait behind the threads."""
         lock = actor.make(self._cls, name, *LIMITS[self._cls])
-        self._locks.append(lock)  # A lock must not be garbage-collected while it is held.
         return actor.begin(lock.acquire)
 
     def close(self) -> None:
@@ -79,9 +70,7 @@ class Crowd:
 NewCrowd = Callable[[str], closing[Crowd]]
 
 
-@pytest.fixture(
-    params=["FairLock", pytest.param("Semaphore", marks=pytest.mark.needs(Feature.SHARED_LOCKS))]
-)
+@pytest.fixture(params=LIMITS)
 def new_crowd(
     request: pytest.FixtureRequest, connect: Connect, contender: NewContender
 ) -> NewCrowd:
@@ -92,6 +81,7 @@ def new_crowd(
     return make
 
 
+@WITH_TAKEOVER
 def test_a_waiter_far_back_takes_over_from_a_killed_holder_after_a_delay(
     backend: LockServer, new_crowd: NewCrowd, actor: NewActor, name: str
 ) -> None:
@@ -132,6 +122,7 @@ def take_over_in_the_short_queue(crowd: Crowd, actor: Actor, name: str) -> None:
 
 
 @pytest.mark.usefixtures("_endless_delay")
+@WITH_TAKEOVER
 def test_a_waiter_in_a_short_queue_takes_over_without_delay(
     backend: LockServer, new_crowd: NewCrowd, actor: NewActor, connect: Connect, name: str
 ) -> None:
@@ -142,12 +133,17 @@ def test_a_waiter_in_a_short_queue_takes_over_without_delay(
 
 
 @contextmanager
-def inspections_on_redis(server: Any) -> Iterator[list[str]]:
+def inspections_on_redis(url: str) -> Iterator[list[str]]:
     """At the end, the list has the key of each script call that has read a whole queue."""
     scripts = scripts_of()
     heads = scripts.inspect.head + scripts.shared.inspect.head
     keys: list[str] = []
-    with server.client() as raw, raw.monitor() as monitor:
+    user = EmbeddedServer(url)
+    with ExitStack() as stack:
+        stack.callback(user.leave)
+        raw: Any = user.client()
+        stack.callback(raw.connection_pool.disconnect)
+        monitor = stack.enter_context(raw.monitor())
         yield keys
         raw.echo("end")
         while (words := monitor.next_command()["command"].split()) != ["ECHO", "end"]:
@@ -156,44 +152,14 @@ def inspections_on_redis(server: Any) -> Iterator[list[str]]:
 
 
 @pytest.mark.usefixtures("_endless_delay")
+@WITH_TAKEOVER
 def test_redis_gets_no_inspection_from_a_waiter_far_back(
-    server: Any, new_crowd: NewCrowd, connect: Connect, name: str
+    backend: LockServer, new_crowd: NewCrowd, connect: Connect, name: str
 ) -> None:
     with (
-        new_crowd(server.url) as crowd,
-        closing(Actor("thread", connect(server.url, ttl=600))) as actor,
-        inspections_on_redis(server) as keys,
+        new_crowd(backend.url) as crowd,
+        closing(Actor("thread", connect(backend.url, ttl=600))) as actor,
+        inspections_on_redis(backend.url) as keys,
     ):
         take_over_in_the_short_queue(crowd, actor, name)
     assert set(keys) == {f"fencedlock:{{{name}/short}}"}
-
-
-RECORD_INSPECTIONS = """
-CREATE TABLE inspections (key text);
-ALTER FUNCTION fencedlock.inspect_v1 RENAME TO real_inspect;
-CREATE FUNCTION fencedlock.inspect_v1(text, boolean, boolean) RETURNS json LANGUAGE sql AS $$
-    INSERT INTO public.inspections VALUES ($1);
-    SELECT fencedlock.real_inspect($1, $2, $3)
-$$;
-ALTER VIEW fencedlock.blockers RENAME TO unreadable
-"""
-"""Also makes every inspection fail that looks for blockers, which scans ``pg_locks``."""
-
-
-@pytest.mark.usefixtures("_endless_delay")
-def test_postgresql_gets_no_inspection_from_a_waiter_far_back_and_no_scan_of_pg_locks(
-    server_of: ServerOf, new_crowd: NewCrowd, connect: Connect
-) -> None:
-    server: Any = server_of("postgresql")
-    database = Database(server)
-    try:
-        database.sql(DDL)
-        database.sql(RECORD_INSPECTIONS)
-        with (
-            new_crowd(database.url()) as crowd,
-            closing(Actor("thread", connect(database.url(), ttl=600))) as actor,
-        ):
-            take_over_in_the_short_queue(crowd, actor, "x")
-        assert database.sql("SELECT DISTINCT key FROM inspections") == ["fencedlock/x/short"]
-    finally:
-        database.drop()

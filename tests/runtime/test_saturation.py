@@ -20,7 +20,8 @@ from fencedlock._backends.redis.wire import BoundedSocket
 from fencedlock._platform import liveness
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._runtime import takeover
-from tests.support.fixture_types import Connect, NewContender, ServerOf
+from tests.support.any_server import WITH_TAKEOVER
+from tests.support.fixture_types import Connect, NewContender
 from tests.support.waiting import eventually
 
 CALLERS = 20
@@ -67,19 +68,18 @@ def test_a_reply_that_has_arrived_is_accepted_although_the_thread_runs_late() ->
             bounded.recv(1)
 
 
-@pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
+@WITH_TAKEOVER
 @pytest.mark.parametrize(("slice_seconds", "expected_reads"), [(3600, 1), (0, 0)])
 def test_a_check_for_ended_holders_reads_each_process_once_and_only_while_it_has_time(
     slice_seconds: float,
     expected_reads: int,
-    family: str,
-    server_of: ServerOf,
+    backend: Any,
     connect: Connect,
     contender: NewContender,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    client = connect(server_of(family).url, ttl=600)
+    client = connect(backend.url, ttl=600)
     holder = contender("process", client)
     reads: Counter[int] = Counter()
     process_status = liveness.process_status

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from fencedlock._platform import liveness
 from tests.support.etcd_servers import EtcdServer, any_etcd, find_etcd
 from tests.support.postgresql_programs import installed_programs
 from tests.support.postgresql_servers import (
@@ -23,6 +24,7 @@ from tests.support.servers import (
     REDIS_KINDS,
     SERVER_KINDS,
     TOPOLOGIES,
+    EmbeddedServer,
     LockServer,
     NoServer,
     RedisServer,
@@ -35,6 +37,17 @@ SLOW_POSTGRESQL = pytest.param("postgresql", marks=pytest.mark.slow)
 
 SLOW_POSTGRESQL18 = pytest.param("postgresql18", marks=pytest.mark.slow)
 """The kind ``postgresql18``, as a parameter that is marked as slow."""
+
+WITH_TAKEOVER = pytest.mark.parametrize(
+    "server_kind",
+    [
+        pytest.param(
+            "embedded",
+            marks=pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc"),
+        )
+    ],
+)
+"""Runs a test on the only kind of server whose clients take over the locks of ended processes."""
 
 _numbers = itertools.count(1)
 
@@ -88,6 +101,9 @@ def make_server(folder: Path, kind: str, **settings: str) -> Any:
     own = folder / f"server{next(_numbers)}"
     if kind == "memory":
         return NoServer()
+    if kind == "embedded":
+        any_redis_server()  # skips the test if there is none
+        return EmbeddedServer(own)
     if kind.startswith("etcd"):
         find_etcd(kind)
         own.mkdir()

@@ -282,10 +282,9 @@ class Ballot:
         return key_of(self.votes[0].claim.id)
 
     @property
-    def holder_id(self) -> str:
-        """The id of the holder that the most servers have named, or empty if none has named one."""
-        named = [id_of_whole(vote.holder_id) for vote in self.votes if vote.holder_id]
-        return max(named, key=named.count, default="")
+    def knows_holder(self) -> bool:
+        """True if any server has named a holder."""
+        return any(vote.holder_id for vote in self.votes)
 
     @property
     def majority(self) -> int:
@@ -339,10 +338,6 @@ class Ballot:
         """Return the grants of the votes that are won."""
         grants = [vote.claim.grant for vote in self.won(now)]
         return [grant for grant in grants if grant is not None]
-
-    def position(self) -> int:
-        """Return roughly how many waiters are ahead. A server that has not responded reports 0."""
-        return max([vote.claim.position for vote in self.votes], default=0)
 
     def standing(self, now: float) -> Standing:
         """Return the position of the claim relative to the competing claims."""
