@@ -67,12 +67,12 @@ class _Logger(logging.LoggerAdapter[logging.Logger]):
 logger: logging.LoggerAdapter[logging.Logger] = _Logger(_standard_logger)
 
 
-def warn(message: str, category: type[Warning], source: object) -> None:
-    """Issue a warning in a function that the ``__del__`` of ``source`` calls, in any thread."""
+def warn(message: str, category: type[Warning]) -> None:
+    """Issue a warning in a finalizer, in any thread."""
     if _must_not_wait():
         _queue.add(partial(_write_warning, message, category))
     else:
-        warnings.warn(message, category, stacklevel=4, source=source)
+        warnings.warn(message, category, stacklevel=3)
 
 
 def flush(deadline: Deadline | None = None) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sized
+from collections.abc import Callable, Sized
 
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
@@ -31,6 +31,7 @@ class HandleRecord:
         "handle",
         "latest",
         "lease_seconds",
+        "lock",
         "max_hold_seconds",
         "permit_request",
         "pins",
@@ -52,6 +53,7 @@ class HandleRecord:
         pins: Sized | None,
     ) -> None:
         self.handle: weakref.ref[CallbackSource] = weakref.ref(handle)
+        self.lock: Callable[[], object] = handle.lock
         self.state: ClientState = entry.state
         self.entry: LockEntry = entry
         self.lease_seconds: float = lease_seconds
@@ -73,7 +75,7 @@ class HandleRecord:
 
     def give_to_owner(self, hold: Hold) -> bool:
         """Complete an acquisition. Return False if its claim has been closed in the meantime."""
-        if not hold.give_to_owner(self.state.claims):
+        if not hold.give_to_owner(self.state.claims, self.lock()):
             return False
         self.latest = hold
         return True

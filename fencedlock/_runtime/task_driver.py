@@ -26,6 +26,7 @@ from fencedlock._runtime.detaching import (
     raise_if_not_detachable,
     send_detachment,
 )
+from fencedlock._runtime.executor_jobs import release_after_jobs
 from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.loop_session import Session, TaskWakeup, retrieve_exception, session_of
 from fencedlock._runtime.loss import lock_for_on_lost
@@ -216,6 +217,8 @@ def release(
     is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
     if is_doubtful and release_lost(state, hold):
         return Release.ended(record.error_of_release(hold))
+    if hold.jobs and release_after_jobs(state, hold, keep_seconds):
+        return Release.ended(None)
     pending = Release(session)
     try:
         if keep_seconds:

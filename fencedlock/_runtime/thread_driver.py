@@ -30,6 +30,7 @@ from fencedlock._runtime.acquiring import (
 from fencedlock._runtime.cancellation import Cancellation, raise_if_cancelled, subscribers_of
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_deadlocked
+from fencedlock._runtime.executor_jobs import claim_waits, release_after_jobs
 from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.owners import HasClaim, current_owner, this_thread
 from fencedlock._runtime.releasing import (
@@ -150,6 +151,7 @@ class ThreadAcquisition(Acquisition):
             )
         if (entry.holds or claim.shared) and not claim.detached:
             raise_if_deadlocked(entry, claim)
+        claim_waits(claim)
         self._wakeup = Wakeup()
         claim.sleeps_on(self._wakeup)
 
@@ -215,7 +217,7 @@ def _interrupts_backend() -> bool:
     return False
 
 
-def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None:
+def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None:  # noqa: C901 - every release runs it
     """End a hold at its outermost release.
 
     If the server does not respond, the heartbeat retries the release and no error is raised.
@@ -236,6 +238,8 @@ def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None
         return
     if state.at_exit and sys.is_finalizing():  # No request can be sent, so the lease has to expire.
         hold.state = _RELEASED
+        return
+    if hold.jobs and release_after_jobs(state, hold, keep_seconds):
         return
     in_progress = this_thread.owner.in_progress
     # Interrupts: no call.

@@ -56,7 +56,7 @@ class ReadLock(CallerOwnedLock):
         handle = self._handle
         writers = handle.bind().state.entries.get((handle.name, WRITER.mode))
         hold = writers.holds.get(current_owner().id) if writers and writers.holds else None
-        if writers and hold and not writers.is_callers(hold):
+        if writers and hold and not writers.may_reenter(hold):
             return handle.refuse_other_work(hold, seconds_to_wait(blocking, timeout))
         return super().acquire(blocking, timeout, cancel=cancel)
 

@@ -76,8 +76,9 @@ def test_type_checkers_report_the_mistake_too() -> None:
         async with fencedlock.FairLock("x").within(1):  # type: ignore[attr-defined]
             pass
 
-    with pytest.raises(TypeError, match=NOT_ASYNC):
-        asyncio.run(pay())
+    with pytest.warns(RuntimeWarning, match="never entered"):
+        with pytest.raises(TypeError, match=NOT_ASYNC):
+            asyncio.run(pay())
     with pytest.raises(TypeError), fencedlock.asyncio.Lock("x"):  # type: ignore[attr-defined]
         pass
 
@@ -113,6 +114,7 @@ def context_managers(package: Any, client: fencedlock.Client) -> list[Any]:
     ]
 
 
+@pytest.mark.filterwarnings("ignore:.* was never entered")
 def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Connect) -> None:
     client = connect("memory://", namespace="statements")
     for manager in context_managers(fencedlock, client):
@@ -120,6 +122,7 @@ def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Conne
         assert list(client.locks()) == []
 
 
+@pytest.mark.filterwarnings("ignore:.* was never entered")
 def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) -> None:
     client = connect("memory://", namespace="statements")
     cancelling = fencedlock.asyncio.Lock("lock", client=client).cancelling()

@@ -14,10 +14,7 @@ from tests.support.actors import NewActor
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually, is_free
 
-pytestmark = [
-    pytest.mark.needs(Feature.SHARED_LOCKS),
-    pytest.mark.filterwarnings("ignore:lock .* was garbage-collected while held:ResourceWarning"),
-]
+pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 
 def test_the_limit_follows_a_deploy_and_a_rollback(

@@ -6,7 +6,6 @@ import itertools
 import sys
 import threading
 import unittest
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -81,9 +80,7 @@ def test_suite(suite: str, cls: str, backend: LockServer, connect: Connect) -> N
     case = _fill_in(suite, make)
     tests = unittest.defaultTestLoader.loadTestsFromTestCase(case)
     assert tests.countTestCases() > 5
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", ResourceWarning)  # the suite drops held locks on purpose
-        result = unittest.TextTestRunner(stream=sys.stderr, verbosity=2).run(tests)
+    result = unittest.TextTestRunner(stream=sys.stderr, verbosity=2).run(tests)
     for test, traceback in [*result.failures, *result.errors]:
         method = test.id().split()[0].rpartition(".")[2]  # a subtest's parameters follow a space
         is_known = isinstance(backend, EtcdServer) and method in MAY_FAIL_ON_ETCD

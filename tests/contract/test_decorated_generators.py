@@ -362,9 +362,9 @@ def test_an_async_generator_that_is_dropped_after_its_loop_frees_the_lock(
 
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         streams = [loop.run_until_complete(begin())]
-    with pytest.warns(ResourceWarning, match="garbage-collected"):
-        streams.clear()
-        eventually(lambda: is_free(client, name))
+    assert not is_free(client, name)
+    streams.clear()
+    eventually(lambda: is_free(client, name))
 
 
 @on_one_server

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import logging
 import signal
 import threading
@@ -20,7 +19,7 @@ import fencedlock.asyncio
 from fencedlock import AcquireCancelledError, Client, ConfigurationError
 from fencedlock._base.handle import handle_of
 from fencedlock._core.capabilities import Feature
-from fencedlock._core.claims import Claim, Hold
+from fencedlock._core.claims import Claim
 from fencedlock._runtime import lifecycle
 from fencedlock._runtime.acquiring import Acquisition
 from tests.support.actors import NewActor
@@ -194,6 +193,23 @@ def in_with(client: Client, name: str, body: Callable[[], None]) -> None:
         body()
 
 
+def after_acquire(client: Client, name: str, body: Callable[[], None]) -> None:
+    lock = fencedlock.RLock(name, client=client)
+    lock.acquire()
+    body()
+    lock.release()
+
+
+def after_awaited_acquire(client: Client, name: str, body: Callable[[], None]) -> None:
+    async def main() -> None:
+        lock = fencedlock.asyncio.RLock(name, client=client)
+        await lock.acquire()
+        body()
+        await lock.release()
+
+    asyncio.run(main())
+
+
 def in_multi_lock(client: Client, name: str, body: Callable[[], None]) -> None:
     with fencedlock.MultiLock([fencedlock.RLock(name, client=client)]):
         body()
@@ -229,6 +245,8 @@ def in_async_with(client: Client, name: str, body: Callable[[], None]) -> None:
     "run",
     [
         in_with,
+        after_acquire,
+        after_awaited_acquire,
         in_multi_lock,
         in_exit_stack,
         in_decorated_function,
@@ -236,7 +254,7 @@ def in_async_with(client: Client, name: str, body: Callable[[], None]) -> None:
         in_async_with,
     ],
 )
-def test_a_with_statement_keeps_its_lock_if_its_own_thread_closes_the_client(
+def test_a_holder_keeps_its_lock_if_its_own_thread_closes_the_client(
     run: Any, backend: LockServer, connect: Connect, client: Client, name: str
 ) -> None:
     leaving = connect(backend.url, ttl=60)
@@ -249,42 +267,6 @@ def test_a_with_statement_keeps_its_lock_if_its_own_thread_closes_the_client(
     run(leaving, name, body)
     assert is_free(client, name)
     wait_until_ended(leaving)
-
-
-@pytest.mark.server_independent
-@pytest.mark.parametrize("run", [in_with, in_multi_lock, in_async_with])
-def test_a_statement_is_not_entered_if_a_handler_has_just_closed_the_client(
-    run: Any, client: Client, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Hold, "entered_by_statement", lambda _: client.close())
-    with pytest.raises(fencedlock.NotOwnedError):
-        run(client, name, lambda: pytest.fail("the body runs without the lock"))
-
-
-def test_the_closers_own_lock_is_released_although_another_stays(
-    actor: NewActor, client: Client, name: str
-) -> None:
-    closer = actor()
-    own = closer.take("lock", name)
-    other = fencedlock.RLock(f"{name}/other", client=closer.client)
-    other.acquire()
-    is_task = isinstance(own, fencedlock.asyncio.RLock)
-    closer.do(closer.client.aclose if is_task else closer.client.close)
-    assert is_free(client, name)
-    assert client.inspect(other.name).locked
-    other.release()
-
-
-@pytest.mark.server_independent
-def test_a_lock_that_the_closing_thread_holds_for_another_context_stays_held(
-    client: Client, name: str
-) -> None:
-    lock = fencedlock.RLock(name, client=client)
-    request = contextvars.copy_context()
-    request.run(lock.acquire)
-    client.close()
-    request.run(lock.ensure_held)
-    request.run(lock.release)
 
 
 @pytest.mark.not_in_memory

@@ -14,7 +14,7 @@ from tests.support.contenders import Contender
 from tests.support.executors import UnrelatedThreads
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
-from tests.support.waiting import collect_garbage, eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.server_independent
 
@@ -104,21 +104,6 @@ def test_each_thread_that_has_lost_a_lock_object_gets_an_error_from_its_release(
                 with pytest.raises(fencedlock.LockLostError):
                     thread.submit(lock.release).result(60)
             assert client.inspect(name).token_number == int(token)
-
-
-def test_a_garbage_collected_lock_is_released(
-    client: fencedlock.Client, other: Contender, backend: LockServer, name: str
-) -> None:
-    kept = fencedlock.Lock(name, client=client)
-    lock = fencedlock.Lock(name, client=client)
-    lock.acquire()
-    with pytest.warns(ResourceWarning, match="was garbage-collected"):
-        del lock
-        collect_garbage()
-    assert other.ask("acquire", name, timeout=30) is True
-    other.ask("release", name)
-    del kept
-    assert backend.leftovers(name) == set()
 
 
 def test_copy_returns_the_same_lock_and_pickle_creates_a_new_owner(

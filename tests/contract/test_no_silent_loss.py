@@ -21,7 +21,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._runtime import lifecycle, local_queues
+from fencedlock._runtime import local_queues
 from tests.contract.loss_table.column import WAYS, Column, Outcome
 from tests.contract.loss_table.holder import PATIENCE_SECONDS, End
 from tests.support.any_server import restart_empty
@@ -46,7 +46,6 @@ def told_by_the_release(lock: str) -> Expected:
         End.DETACHES: Outcome("LockLostError", is_reported=True, lock=lock),
         End.DEPOSES: Outcome("DeposedError", is_reported=True, lock=lock),
         End.QUIET: Outcome("returns", is_reported=True, lock=lock),
-        End.CLOSES: Outcome("returns", is_reported=True, lock=lock),
     }
 
 
@@ -57,23 +56,20 @@ RELEASED = {
 }
 
 UNCONFIRMED = "was not confirmed; retrying"
-UNFINISHED = "the client was closed before it could finish"
 
 TOLD_BY_THE_RETRY = {
     **dict.fromkeys(End, Outcome("returns", is_reported=True, lock="taken", warning=UNCONFIRMED)),
     End.DETACHES: Outcome("BackendUnavailableError", is_reported=True, lock="taken"),
-    End.CLOSES: Outcome("returns", is_reported=False, lock="taken", warning=UNFINISHED),
 }
 
 
-def not_confirmed(*, kept: str, closed: str) -> Expected:
+def not_confirmed(*, kept: str) -> Expected:
     return {
         **dict.fromkeys(
             End, Outcome("returns", is_reported=False, lock="free", warning=UNCONFIRMED)
         ),
         End.KEEPS: Outcome("returns", is_reported=False, lock=kept, warning=UNCONFIRMED),
         End.DETACHES: Outcome("BackendUnavailableError", is_reported=False, lock="free"),
-        End.CLOSES: Outcome("returns", is_reported=False, lock=closed, warning=UNFINISHED),
     }
 
 
@@ -200,9 +196,9 @@ TABLE: dict[Callable[[Column], None], Expected] = {
     no_fault: RELEASED,
     silent_connection: RELEASED,
     lost_response: RELEASED,
-    unanswered_release: not_confirmed(kept="kept", closed="held"),
-    every_response_lost: not_confirmed(kept="kept", closed="free"),
-    outage_from_the_release_until_expiry: not_confirmed(kept="free", closed="free"),
+    unanswered_release: not_confirmed(kept="kept"),
+    every_response_lost: not_confirmed(kept="kept"),
+    outage_from_the_release_until_expiry: not_confirmed(kept="free"),
 }
 
 ON_REDIS_FOR_A_CHANGE = (
@@ -226,7 +222,6 @@ def column(
     # These limits would make the outcome depend on the speed of the machine.
     monkeypatch.setattr(local_queues, "BATCH_SECONDS", PATIENCE_SECONDS)
     monkeypatch.setattr(local_queues, "BATCH_REQUEST_SECONDS", PATIENCE_SECONDS)
-    monkeypatch.setattr(lifecycle, "CLOSE_SECONDS", PATIENCE_SECONDS)
     if fault is not empty_restart:
         server = request.getfixturevalue("backend")
     elif server_kind.startswith(("sentinel", "cluster")):
@@ -261,10 +256,9 @@ def test_a_holder_is_told_if_and_only_if_its_lock_was_lost(
 
 NOT_WAYS_TO_HOLD = {
     *("Blocker", "Cancellation", "FencingToken", "Holder", "Leader", "LockInfo", "Waiter"),
-    *("assert_held", "configure", "connect", "default_client", "requires"),
+    *("Client", "assert_held", "configure", "connect", "default_client", "requires"),
     *("ensure_held", "info", "locked", "owned", "remaining", "renew"),
     *("leader", "observe", "value"),
-    *("force_release", "inspect", "locks", "ping", "raise_floor", "statistics"),
 }
 """The public names and methods that neither begin nor end a hold of the caller."""
 

@@ -13,7 +13,6 @@ import pytest
 
 import fencedlock
 from fencedlock import Client, ConfigurationError, LockLostError
-from fencedlock._platform import liveness
 from fencedlock._runtime import lifecycle
 from fencedlock.testing import lose
 from tests.contract.contract_helpers import SHARED_LOCK_SERVER_KINDS, Queue
@@ -101,18 +100,12 @@ def _hold(semaphore: fencedlock.Semaphore) -> None:
 
 
 @pytest.mark.not_in_memory
-@pytest.mark.parametrize("who", ["holder", "holder elsewhere", "waiter"])
+@pytest.mark.parametrize("who", ["holder", "waiter"])
 def test_a_killed_holder_or_waiter_does_not_leak_permits(
     who: str, client: Client, name: str, queued: Queue
 ) -> None:
-    """Only "holder elsewhere", which simulates another host, relies on the lease expiring."""
-    if who == "holder" and not liveness.identity():
-        pytest.skip("only Linux has a /proc")
-    client._state.takes_over = who == "holder"
     ours = fencedlock.Semaphore(name, 4, client=client)
-    theirs = fencedlock.Semaphore(
-        name, 4, ttl=3 if who == "holder elsewhere" else 600, client=client
-    )
+    theirs = fencedlock.Semaphore(name, 4, ttl=3 if who == "holder" else 600, client=client)
     process = processes.Process(target=_hold, args=(theirs,), daemon=True)
     with ours.permit(4 if who == "waiter" else 1):
         process.start()
@@ -228,9 +221,6 @@ def test_a_with_block_releases_its_own_permit(client: Client, name: str) -> None
     second.close()
 
 
-# Python ignores an interrupt in the destructor of a permit, which has been released by then.
-@pytest.mark.filterwarnings("ignore:Exception ignored.*ObjectOwned.__del__")
-@pytest.mark.filterwarnings("ignore:lock .* was garbage-collected while held:ResourceWarning")
 @pytest.mark.parametrize("server_kind", ["valkey"])
 def test_an_interrupted_with_block_does_not_leak_a_permit(client: Client, name: str) -> None:
     semaphore = fencedlock.BoundedSemaphore(name, 2, client=client)
@@ -250,6 +240,21 @@ def test_an_interrupted_with_block_does_not_leak_a_permit(client: Client, name: 
     assert number > 10
     with pytest.raises(ValueError, match="too many"):
         semaphore.release()
+
+
+@pytest.mark.parametrize("server_kind", ["valkey"])
+def test_an_interrupted_release_does_not_leak_a_permit(client: Client, name: str) -> None:
+    semaphore = fencedlock.BoundedSemaphore(name, client=client)
+    for number in itertools.count(1):
+        assert semaphore.acquire(timeout=60)
+        interrupt = Interrupt(number, KeyboardInterrupt)
+        with suppress(KeyboardInterrupt):
+            interrupt.run(semaphore.release)
+        with suppress(ValueError):  # The first call may have had no effect.
+            semaphore.release()
+        if not interrupt.came:
+            break
+    assert number > 10
 
 
 def test_a_permit_is_not_reentrant_and_acquire_uses_its_timeout(client: Client, name: str) -> None:

@@ -16,9 +16,9 @@ import pytest
 import fencedlock
 from fencedlock import FencingToken, LockLostError
 from fencedlock._core.capabilities import Feature
-from fencedlock._platform import liveness
 from fencedlock._runtime import client_state, owners
 from tests.support.actors import CONFLICTING_ROLE, ROLES, Actor, NewActor
+from tests.support.any_server import WITH_TAKEOVER
 from tests.support.contenders import processes
 from tests.support.proxy import LOSE, LOSE_REPLY
 from tests.support.servers import LockServer
@@ -28,7 +28,6 @@ pytestmark = [
     pytest.mark.on_each_server("role"),
     pytest.mark.needs(Feature.SHARED_LOCKS),
     pytest.mark.parametrize("role", ROLES),
-    pytest.mark.filterwarnings("ignore:lock .* was garbage-collected while held:ResourceWarning"),
 ]
 
 
@@ -135,8 +134,7 @@ def killed_afterwards(backend: LockServer, role: str, name: str, **settings: Any
         process.join()
 
 
-@pytest.mark.not_in_memory
-@pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
+@WITH_TAKEOVER
 def test_a_non_blocking_acquire_takes_over_from_a_killed_holder(
     role: str, backend: LockServer, actor: NewActor, name: str
 ) -> None:
@@ -147,8 +145,7 @@ def test_a_non_blocking_acquire_takes_over_from_a_killed_holder(
     assert successor.get(held, "abandoned") == (role != "reader")
 
 
-@pytest.mark.not_in_memory
-@pytest.mark.skipif(not liveness.identity(), reason="only Linux has a /proc")
+@WITH_TAKEOVER
 def test_another_kind_of_lock_takes_over_from_a_killed_holder(
     role: str, backend: LockServer, actor: NewActor, name: str
 ) -> None:

@@ -1,4 +1,4 @@
-"""The two ways to combine a lock with a thread in ``docs/howto/asyncio.rst``."""
+"""The lock around a thread in ``docs/howto/asyncio.rst``."""
 
 from __future__ import annotations
 
@@ -33,12 +33,9 @@ def handler_of(block: str) -> Callable[[Callable[[], None]], Coroutine[Any, Any,
     return example["handle_request"]  # type: ignore[no-any-return]
 
 
-@pytest.mark.parametrize(
-    ("block", "stays_locked"), [("lock-inside-thread", True), ("lock-around-thread", False)]
-)
 @pytest.mark.parametrize("at_shutdown", [False, True], ids=["cancelled", "shielded-at-shutdown"])
-def test_only_a_lock_inside_the_thread_stays_held_after_the_task_is_cancelled(
-    client: fencedlock.Client, block: str, stays_locked: bool, at_shutdown: bool
+def test_the_lock_stays_held_after_the_task_is_cancelled(
+    client: fencedlock.Client, at_shutdown: bool
 ) -> None:
     started = threading.Event()
     task_ended = threading.Event()
@@ -51,7 +48,7 @@ def test_only_a_lock_inside_the_thread_stays_held_after_the_task_is_cancelled(
         locked_at_each_step.append(client.inspect("export").locked)
 
     async def main() -> asyncio.Task[None]:
-        task = asyncio.create_task(handler_of(block)(write_file))
+        task = asyncio.create_task(handler_of("lock-around-thread")(write_file))
         task.add_done_callback(lambda _: task_ended.set())
         assert await asyncio.to_thread(started.wait, 60)
         if at_shutdown:
@@ -62,26 +59,5 @@ def test_only_a_lock_inside_the_thread_stays_held_after_the_task_is_cancelled(
         return task
 
     assert asyncio.run(main()).cancelled()  # run() also waits for the thread
-    assert locked_at_each_step == [True, stays_locked]
-    assert is_free(client, "export")
-
-
-def test_a_waiting_thread_does_the_work_under_the_lock_after_its_task_is_cancelled(
-    client: fencedlock.Client,
-) -> None:
-    held = []
-
-    def write_file() -> None:
-        held.append(fencedlock.RLock("export").owned())
-
-    async def main() -> None:
-        async with fencedlock.asyncio.Lock("export"):
-            task = asyncio.create_task(handler_of("lock-inside-thread")(write_file))
-            await asyncio.to_thread(eventually, lambda: client.inspect("export").waiters)
-            task.cancel()
-            await asyncio.wait([task])
-            assert not held
-
-    asyncio.run(main())
-    assert held == [True]
-    assert is_free(client, "export")
+    assert locked_at_each_step == [True, True]
+    eventually(lambda: is_free(client, "export"))

@@ -29,7 +29,7 @@ IN_USE = ("thread", "task", "permit", "handed", "term")
 """The suffixes of the names that :class:`Holders` holds in other threads."""
 
 kept: list[Any] = []
-"""Keeps locks from being garbage-collected."""
+"""Keeps tasks and generators from being garbage-collected."""
 
 
 def say(words: str) -> None:
@@ -60,8 +60,7 @@ class Holders:
         for thread in self.threads:
             thread.start()
             self._inside.acquire()
-        kept.append(fencedlock.Lock(f"{name}/own", client=client))
-        kept[-1].acquire()
+        fencedlock.Lock(f"{name}/own", client=client).acquire()
 
     def _work(self) -> None:
         self._inside.release()

@@ -151,12 +151,11 @@ def test_renewals_and_reports_of_losses_continue_whatever_the_logging_does(
 
 
 @pytest.mark.parametrize("behavior", ["blocks", "raises"])
-def test_a_warning_about_a_collected_lock_does_not_stop_the_heartbeat(
+def test_a_warning_about_a_collected_statement_does_not_stop_the_heartbeat(
     behavior: str, server: RedisServer, connect: Connect, obstruct: Obstruct, name: str
 ) -> None:
     holder = Holder(server.url, connect, name)
-    held = [fencedlock.Lock(name, client=holder.client)]
-    held[0].acquire()
+    held = [fencedlock.Lock(name, client=holder.client).within(1)]
     obstacle = obstruct("warnings", behavior)
 
     def drop_lock(_timeout_seconds: float) -> None:

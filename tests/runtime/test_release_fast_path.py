@@ -23,7 +23,7 @@ def a_hold(state: LeaseState, siblings: str) -> Hold:
         name="x",
         begin=lambda: SimpleNamespace(unanswered=False),
     )
-    owner = cast("Owner", SimpleNamespace(id=1, thread=object()))
+    owner = cast("Owner", SimpleNamespace(id=1, thread=object(), locks={}))
     claim = Claim("c/1/1", cast("BoundLock", bound), owner, 30.0, fair=True, blocking=True)
     hold = Hold(claim, 7, float("inf"), abandoned=False, handle=weakref.ref(claim), siblings={})
     hold.state = state

@@ -17,6 +17,7 @@ from fencedlock._core.responses import RELEASED, NotOurs, ReleaseResponse, confi
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime import thread_driver
 from fencedlock._runtime.cleanups import Cleanups
+from fencedlock._runtime.lifecycle import release_at_exit
 from fencedlock._runtime.loop_session import session_of
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.interrupts import Interrupt, TimeLimit
@@ -237,7 +238,7 @@ def test_an_interrupt_at_any_point_of_a_release_reports_no_loss(
     assert number > 10
 
 
-def test_closing_a_client_with_many_locks_reports_exactly_the_lost_ones(
+def test_an_exit_with_many_locks_reports_exactly_the_lost_ones(
     family: str, server_of: ServerOf, connect: Connect, name: str
 ) -> None:
     """There are enough locks for the requests that release many at once."""
@@ -252,7 +253,7 @@ def test_closing_a_client_with_many_locks_reports_exactly_the_lost_ones(
     operator = connect(url)
     for each in broken:
         operator.force_release(each)
-    client.close()
+    release_at_exit([client._state])
     assert sum(each.value for each in statistics.samples() if each.name == "lost") == 2
     eventually(lambda: sorted(lost) == sorted(broken))
     assert not list(operator.locks(name))

@@ -18,7 +18,6 @@ PATIENCE_SECONDS = 60.0
 
 MARKS = [
     pytest.mark.usefixtures("quiet_destructors"),
-    pytest.mark.filterwarnings("ignore::ResourceWarning"),  # a permit is collected while held
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
 ]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._runtime.lifecycle import close_by_force
+from tests.support.executors import OneThread
 from tests.support.waiting import eventually
 from tests.tools.faults.tasks import Loop, Task
 
@@ -31,7 +32,7 @@ class Actor:
 
     def __init__(self, kind: str, client: fencedlock.Client) -> None:
         self.client = client
-        self._thread = ThreadPoolExecutor(1)
+        self._thread = OneThread()
         self._loop = Loop() if kind == "task" else None
         self._task = None if self._loop is None else Task(self._loop.loop)
 

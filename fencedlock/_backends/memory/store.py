@@ -88,8 +88,7 @@ class _Grant:
         if claim.loop is not None and not claim.has_entered:
             loop = claim.loop()
             return loop is None or loop.is_closed()
-        # A handle releases its own holds when it is garbage-collected.
-        return claim.owner.kind != "handle" and not claim.owner.alive()
+        return not claim.owner.alive()
 
 
 class _QueueEntry(NamedTuple):

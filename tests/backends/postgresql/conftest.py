@@ -62,12 +62,10 @@ def new_service(
 ) -> Iterator[NewService]:
     # The sizes of the groups must not depend on the load of the machine.
     monkeypatch.setattr(SAME_NAME_US, 10**9)
-    services = []  # They keep their locks from being garbage-collected while held.
     with ExitStack() as stack:
 
         def make(database: Database | None = None, **settings: Any) -> Service:
-            services.append(Service(database or new_database(), connect, stack, **settings))
-            return services[-1]
+            return Service(database or new_database(), connect, stack, **settings)
 
         yield make
 

@@ -155,7 +155,6 @@ def test_a_retry_of_an_already_applied_request_waits_for_replicas(
             operate()
     assert len([request for request in wire.requests if b"{x}" in request]) > 1
     replica.thaw()
-    client.close()  # releases the locks before they are garbage-collected
 
 
 @pytest.mark.parametrize("moment", ["during WAIT", "before the request"])

@@ -65,11 +65,10 @@ class Column:
         )
 
     def hold(self, new_wire: Callable[[], Any] = lambda: None) -> list[Holder]:
-        """Let a holder for each row acquire its lock. They share a client, unless they close it."""
+        """Let a holder for each row acquire its lock. They share a client."""
         shared = self._connect(new_wire(), PATIENCE_SECONDS)
         for way in self._ways():
-            closes = way.end is End.CLOSES
-            self._start(way, self._connect(new_wire(), PATIENCE_SECONDS) if closes else shared)
+            self._start(way, shared)
         return self.holders
 
     def hold_separately(
@@ -281,8 +280,6 @@ def _has_released(holder: Holder) -> bool:
 
 
 def _has_nothing_to_retry(client: fencedlock.Client) -> bool:
-    if client.closed:
-        return True
     cleanups = client._state.scheduler.cleanups
     if cleanups:
         return False

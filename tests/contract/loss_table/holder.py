@@ -31,7 +31,6 @@ class End(Enum):
     QUIET = "the release never raises an error"
     KEEPS = "the lock stays unavailable after the release"
     DETACHES = "the lock is detached instead of released"
-    CLOSES = "the client is closed, so no heartbeat retries the release"
     DEPOSES = "Election.run() does not return the result of a lost term"
 
 

@@ -92,14 +92,6 @@ async def release_that_is_not_awaited(holder: Holder) -> None:
     lock.release()
 
 
-@WAYS.of("RLock", uses="Client.aclose Client.__aenter__", end=End.CLOSES)
-async def until_the_client_is_closed(holder: Holder) -> None:
-    lock = holder.make()
-    async with holder.client:
-        await lock.acquire()
-        await holder.work_in_task(lock)
-
-
 @WAYS.of("RLock", end=End.KEEPS, needs=Feature.KEEP)
 async def release_with_keep(holder: Holder) -> None:
     lock = holder.make()

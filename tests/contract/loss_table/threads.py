@@ -88,14 +88,6 @@ def without_raise_on_release_error(holder: Holder) -> None:
         holder.work(lock)
 
 
-@WAYS.of("RLock", uses="Client.close Client.__enter__", end=End.CLOSES)
-def until_the_client_is_closed(holder: Holder) -> None:
-    lock = holder.make()
-    with holder.client:
-        lock.acquire()
-        holder.work(lock)
-
-
 @WAYS.of("RLock", end=End.KEEPS, needs=Feature.KEEP)
 def release_with_keep(holder: Holder) -> None:
     lock = holder.make()

@@ -1,0 +1,31 @@
+"""Tells the jobs of a thread pool apart, which share their thread and its context.
+
+A job is identified by the frame in which the pool has called it.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import FrameType
+
+_POOLS = frozenset({"concurrent.futures.thread", "twisted.python.threadpool"})
+"""The modules that enter a new frame for each job."""
+
+
+def running_job() -> FrameType | None:
+    """Return the job that the caller is a part of, or None if no pool has started this thread.
+
+    The initializer of a pool counts as a job that lasts as long as the thread.
+    """
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - documented in spite of its underscore
+    while frame is not None and frame.f_globals.get("__name__") not in _POOLS:
+        frame = frame.f_back
+    return frame
+
+
+def is_running(job: FrameType) -> bool:
+    """Return True if the caller is a part of this job."""
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - documented in spite of its underscore
+    while frame is not None and frame is not job:
+        frame = frame.f_back
+    return frame is job

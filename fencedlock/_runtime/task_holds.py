@@ -1,0 +1,86 @@
+"""Tracks all holds that a task has acquired, for the task itself and for the tasks that it starts.
+
+``executor_jobs.py`` needs them. Unlike in ``enclosing.py``, no hold may be forgotten while it is
+active, so the record is a linked list, which costs the same to extend however long it is.
+
+The state of this module is a context variable, so it needs no mutex.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import TypeAlias
+
+from fencedlock._core.claims import Hold
+
+RECENT_CALLS = 8
+"""How many of the latest calls are kept without a hold, because they may still be waiting."""
+
+MIN_ROOM = 32
+"""The fewest calls that are added before the finished ones are removed."""
+
+Acquired: TypeAlias = list[weakref.ref[Hold]]
+"""The holds that one call of ``acquire`` has got."""
+
+_Link: TypeAlias = "tuple[Acquired, _Link | None, int]"
+"""A call, the calls before it, and the room for further calls. A named tuple would be slower."""
+
+_latest: ContextVar[_Link | None] = ContextVar("fencedlock", default=None)
+
+
+def expect_holds() -> Acquired:
+    """Record a call of ``acquire`` in the caller's context, and return the list for its holds.
+
+    Call it before the coroutine starts. ``asyncio.wait_for()`` of Python 3.11 runs the coroutine in
+    a copy of the context, so the caller would not see a variable that the coroutine sets.
+    """
+    earlier = _latest.get()
+    room = MIN_ROOM if earlier is None else earlier[2]
+    if not room:
+        earlier, room = _without_finished_calls()
+    acquired: Acquired = []
+    _latest.set((acquired, earlier, room - 1))
+    return acquired
+
+
+def add_hold(hold: Hold, acquired: Acquired | None = None) -> None:
+    """Add a hold to the list from :func:`expect_holds`. The default is the context's latest list.
+
+    A call that acquires through further calls of ``acquire`` has to pass its own list.
+    """
+    if acquired is None:
+        latest = _latest.get()
+        acquired = expect_holds() if latest is None else latest[0]
+    acquired.append(weakref.ref(hold))
+
+
+def holds_of_context() -> list[Hold]:
+    """Return the active holds inside which the calling code runs."""
+    return list({hold: None for acquired in _calls() for hold in _active(acquired)})
+
+
+def _calls() -> Iterator[Acquired]:
+    """Yield the calls of the calling context, beginning with the latest."""
+    link = _latest.get()
+    while link is not None:
+        acquired, link, _room = link
+        yield acquired
+
+
+def _active(acquired: Acquired) -> list[Hold]:
+    return [hold for each in acquired if (hold := each()) is not None and hold.is_active()]
+
+
+def _without_finished_calls() -> tuple[_Link | None, int]:
+    """Return a shorter list, with enough room to pay for the next call of this function."""
+    kept = [
+        acquired
+        for age, acquired in enumerate(_calls())
+        if (_active(acquired) if acquired else age < RECENT_CALLS)
+    ]
+    link: _Link | None = None
+    for acquired in reversed(kept):
+        link = (acquired, link, 0)
+    return link, max(MIN_ROOM, len(kept))
