@@ -46,7 +46,7 @@ OLD, NEW = FencingToken("orders/42", 5), FencingToken("orders/42", 6)
 def test_an_invalid_token_header_gets_400(value: str) -> None:
     statuses = []
     environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": value}
-    WSGIFencing(lambda *_: [])(environ, lambda status, *_: statuses.append(status))
+    WSGIFencing(lambda *_: [], None)(environ, lambda status, *_: statuses.append(status))
     assert statuses == ["400 Bad Request"]
 
 
@@ -240,7 +240,7 @@ def test_asgi_does_not_replace_a_response_that_has_started() -> None:
         "headers": [(b"fencing-token", str(OLD).encode())],
     }
     with pytest.raises(StaleTokenError):
-        asyncio.run(ASGIFencing(app)(scope, None, send))  # type: ignore[arg-type]
+        asyncio.run(ASGIFencing(app, None)(scope, None, send))  # type: ignore[arg-type]
     assert [message["type"] for message in sent] == ["http.response.start"]
 
 
@@ -250,7 +250,7 @@ def test_asgi_passes_non_http_scopes_through() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         seen.append(scope["type"])
 
-    asyncio.run(ASGIFencing(app)({"type": "websocket"}, None, None))  # type: ignore[arg-type]
+    asyncio.run(ASGIFencing(app, None)({"type": "websocket"}, None, None))  # type: ignore[arg-type]
     assert seen == ["websocket"]
 
 
@@ -261,7 +261,7 @@ def test_wsgi_replaces_an_unsent_response_with_409() -> None:
 
     begun: list[Any] = []
     environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(OLD)}
-    WSGIFencing(app)(environ, lambda *arguments: begun.append(arguments))
+    WSGIFencing(app, None)(environ, lambda *arguments: begun.append(arguments))
     assert [status for status, *_ in begun] == ["200 OK", "409 Conflict"]
     assert begun[1][2][0] is StaleTokenError, "PEP 3333 wants exc_info for a second call"
 
@@ -312,7 +312,7 @@ def test_asgi_state_does_not_leak_a_token_to_the_next_request() -> None:
         ("GET", []),
     ):
         scope = {"type": "http", "method": method, "headers": headers, "state": state}
-        asyncio.run(ASGIFencing(app)(scope, None, None))  # type: ignore[arg-type]
+        asyncio.run(ASGIFencing(app, None)(scope, None, None))  # type: ignore[arg-type]
     assert seen == [OLD, None]
 
 
@@ -329,9 +329,15 @@ def test_a_wrong_lock_error_from_the_app_becomes_400(
 
 
 @pytest.mark.parametrize("middleware", [ASGIFencing, WSGIFencing])
+def test_the_fence_has_no_default(middleware: Any) -> None:
+    with pytest.raises(TypeError, match="'fence'"):
+        middleware(lambda *_: [])
+
+
+@pytest.mark.parametrize("middleware", [ASGIFencing, WSGIFencing])
 def test_a_resource_without_a_fence_is_refused(middleware: Any) -> None:
-    with pytest.raises(fencedlock.ConfigurationError, match="has no effect without fence="):
-        middleware(None, resource=lambda _: "x")
+    with pytest.raises(fencedlock.ConfigurationError, match="has no effect with fence=None"):
+        middleware(None, fence=None, resource=lambda _: "x")
 
 
 @pytest.mark.parametrize("middleware", [ASGIFencing, WSGIFencing])
@@ -341,11 +347,11 @@ def test_a_resource_without_a_fence_is_refused(middleware: Any) -> None:
 )
 def test_an_invalid_methods_option_is_rejected(middleware: Any, methods: Any) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="methods must be"):
-        middleware(None, methods=methods)
+        middleware(None, fence=None, methods=methods)
 
 
 def test_methods_may_come_from_an_iterator() -> None:
-    app = WSGIFencing(lambda *_: [], methods=iter(["post"]))  # type: ignore[arg-type]
+    app = WSGIFencing(lambda *_: [], None, methods=iter(["post"]))  # type: ignore[arg-type]
     for _ in range(2):
         begun: list[Any] = []
         app({"REQUEST_METHOD": "POST"}, lambda *arguments, begun=begun: begun.append(arguments))
@@ -489,7 +495,7 @@ def test_concurrent_asgi_requests_do_not_share_state() -> None:
         state: dict[str, Any] = {}
         await asyncio.gather(
             *(
-                ASGIFencing(app)(
+                ASGIFencing(app, None)(
                     {
                         "type": "http",
                         "method": "POST",
