@@ -190,6 +190,26 @@ class TestOnMySQL:
         add_one(ours, token(6))
         assert balance(theirs) == 2
 
+    def test_a_snapshot_without_a_query_fails_the_check(self, ours: Store, theirs: Store) -> None:
+        ours.run("START TRANSACTION WITH CONSISTENT SNAPSHOT")
+        begin_and_add_one(theirs, token(5))
+        with pytest.raises(ConfigurationError, match=OLD_SNAPSHOT):
+            ours.check(token(6))
+
+    def test_the_check_works_after_a_table_without_savepoints(
+        self, ours: Store, theirs: Store
+    ) -> None:
+        if "MariaDB" not in ours.run("SELECT VERSION()")[0][0]:
+            pytest.skip("only MariaDB has the storage engine Aria")
+        ours.run("CREATE TABLE countries ENGINE=Aria AS SELECT 'NO' AS code")
+        ours.run("SELECT * FROM countries")
+        add_one(ours, token(4))
+        ours.run("SELECT * FROM countries")
+        ours.run(LOGIN)
+        begin_and_add_one(theirs, token(5))
+        with pytest.raises(ConfigurationError, match=OLD_SNAPSHOT):
+            ours.check(token(6))
+
     def test_a_check_that_comes_first_sends_three_statements(self, ours: Store) -> None:
         def sent() -> int:
             return int(ours.run("SHOW SESSION STATUS LIKE 'Questions'")[0][1])
@@ -206,6 +226,20 @@ def test_a_check_that_comes_first_does_not_take_the_snapshot(ours: Store, theirs
     begin_and_add_one(theirs, token(5))
     add_one(ours, token(6))
     assert balance(theirs) == 2
+
+
+@each_mysql_store
+@pytest.mark.parametrize("opening", ["START TRANSACTION", "SAVEPOINT own"])
+def test_a_check_in_an_empty_transaction_does_not_take_the_snapshot(
+    ours: Store, theirs: Store, opening: str
+) -> None:
+    for value in (1, 2):  # The first check creates the fence's row.
+        begin(ours)
+        ours.run(opening)
+        ours.check(token(value, "outer"))
+        begin_and_add_one(theirs, token(value))
+        assert ours.read() == value  # as under an inner lock whose token is not checked
+        ours.commit()
 
 
 # --- under contention
