@@ -78,8 +78,9 @@ class Guard:
         own = vars(connection)
         self._replaced = {name: own.get(name) for name in _ENDINGS if hasattr(connection, name)}
         """The value that each name had on the object itself, or None if it came from the class."""
+        cls = type(self)
         for name in self._replaced:
-            own[name] = _Replacement(Guard._call, self, name)
+            own[name] = _Replacement(cls._call, self, name)
 
     @classmethod
     def find(cls, connection: Any) -> Self | None:

@@ -1,0 +1,176 @@
+"""Refuses to write the values that a Django object has loaded before a transaction's check.
+
+Signals show which objects are created and saved. ``refresh_from_db()`` and the bulk methods send no
+signal for their objects, so their arguments are read from the call stack. Decision 53 has the
+reasons.
+"""
+
+# ruff: noqa: SLF001 - Django documents _meta and _state
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, ref
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Model
+from django.db.models.base import ModelState
+
+from fencedlock._token import FencingToken
+from fencedlock.errors import ConfigurationError
+
+_REFRESH = frozenset({"Model.refresh_from_db"})
+_BULK_WRITES = frozenset({"QuerySet.bulk_update", "QuerySet.bulk_create"})
+
+_MAX_FRAMES = 25
+"""How far the call stack is searched. Django needs up to 10 frames, and overrides get the rest."""
+
+
+class _Load(NamedTuple):
+    """Says which checked transaction has loaded or created an object."""
+
+    tokens: set[FencingToken]
+    """The tokens that have passed a check in that transaction. All its objects share this set."""
+    old_fields: frozenset[str] = frozenset()
+    """The ``attname`` of each field that a partial refresh has left out."""
+
+
+_loads_by_alias: dict[str, WeakKeyDictionary[ModelState, _Load]] = {}
+"""Objects are identified by their ``_state``, because all objects of one row compare equal.
+
+Any thread may use these dictionaries. Each operation is atomic, and nobody iterates over them.
+"""
+
+
+class CheckedObjects:
+    """Follows the objects that the checked transaction of one connection loads and writes."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection: Callable[[], Any] = ref(connection)
+        self._thread = threading.get_ident()
+        self._loads = _loads_by_alias.setdefault(connection.alias, WeakKeyDictionary())
+        self._whole_load = _Load(tokens=set())
+        self._test_savepoints: list[str | None] = []
+        self._undoing_sql: list[str] = []
+        """The statements that roll back a savepoint around the transaction's first check."""
+        self._bulk_objects: object = None
+        self._bulk_fields: object = None
+        """The arguments of the last bulk write, whose further batches need no second look."""
+
+    def add_check(self, token: FencingToken, test_savepoints: list[str | None]) -> None:
+        """Record a check that has passed.
+
+        In a TestCase, the application's transaction ends with the last of ``test_savepoints``.
+        Elsewhere that list is empty.
+        """
+        if not self._is_open():
+            connection = self._connection()
+            savepoints = filter(None, connection.savepoint_ids)
+            self._undoing_sql = list(map(connection.ops.savepoint_rollback_sql, savepoints))
+            self._whole_load = _Load(tokens=set())
+        self._test_savepoints = test_savepoints
+        self._whole_load.tokens.add(token)
+        self._last_token = token
+
+    def roll_back(self) -> None:
+        """Treat the loaded objects as old, because the rollback has undone the checks."""
+        self._whole_load.tokens.clear()
+
+    def on_init(self, instance: Model, **_: object) -> None:
+        """Receive ``post_init``. A refresh loads a new object too, and copies its values."""
+        if threading.get_ident() != self._thread or not self._is_open():
+            return
+        self._loads[instance._state] = self._whole_load
+        refreshed = _arguments_of(_REFRESH).get("self")
+        if (
+            refreshed is not None
+            and refreshed._meta.concrete_model is instance._meta.concrete_model
+        ):
+            old_fields = self._old_fields(refreshed) & instance.get_deferred_fields()
+            self._loads[refreshed._state] = self._whole_load._replace(old_fields=old_fields)
+
+    def on_save(
+        self, instance: Model, using: str, update_fields: Collection[str] | None, **_: object
+    ) -> None:
+        """Receive ``pre_save``."""
+        if connections[using] is not self._connection() or not self._is_open():
+            return
+        if update_fields is None:
+            self._admit(instance, instance._meta.concrete_fields)
+        else:
+            named = map(instance._meta.get_field, update_fields)
+            self._admit(instance, _without_computed(instance, named))
+
+    def on_query(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        """Wrap a query, which may undo the checks, or be a batch of a bulk write."""
+        if sql in self._undoing_sql:
+            self.roll_back()
+        call = _arguments_of(_BULK_WRITES)
+        objects = call.get("objs")
+        fields = call.get("update_fields", call.get("fields"))
+        is_admitted = objects is self._bulk_objects and fields is self._bulk_fields
+        # Objects of another type are still being produced, by a queryset or a generator.
+        if isinstance(objects, list | tuple) and not is_admitted and self._is_open():
+            for instance in objects:
+                self._admit(instance, _without_computed(instance, fields or ()))
+            self._bulk_objects = objects
+            self._bulk_fields = fields
+        return execute(sql, *arguments)
+
+    def _is_open(self) -> bool:
+        """Return True from the first check until it is undone, or its transaction ends."""
+        savepoints = self._connection().savepoint_ids[: len(self._test_savepoints)]
+        return bool(self._whole_load.tokens and savepoints == self._test_savepoints)
+
+    def _old_fields(self, instance: Model) -> frozenset[str]:
+        """Return the fields that were not loaded after a check of this transaction's tokens."""
+        load = self._loads.get(instance._state)
+        if load is not None and load.tokens >= self._whole_load.tokens:
+            return load.old_fields
+        fields = instance._meta.concrete_fields
+        return frozenset(field.attname for field in fields if not field.primary_key)
+
+    def _admit(self, instance: Model, fields: Iterable[Any]) -> None:
+        """Raise ConfigurationError if writing these fields could undo another holder's change."""
+        if instance._state.adding or instance.pk is None:
+            self._loads[instance._state] = self._whole_load
+            return
+        old_fields = self._old_fields(instance).intersection(vars(instance))  # not the deferred
+        refused = [field.name for field in fields if field.attname in old_fields]
+        if refused:
+            token = self._last_token
+            raise ConfigurationError(
+                f"this {type(instance).__name__} was loaded before token {token} was checked, so "
+                f"writing its {', '.join(sorted(refused))} could undo another holder's change: "
+                "call refresh_from_db() after the check and before you change the object, or use "
+                "QuerySet.update()",
+                lock=token.lock,
+                token=token,
+            )
+
+
+def _without_computed(instance: Model, fields: Iterable[Any]) -> Iterator[Any]:
+    """Leave out the fields whose new value does not come from an earlier read."""
+    for field in fields:
+        is_expression = hasattr(vars(instance).get(field.attname), "resolve_expression")
+        # Django's login() saves last_login of a user that was loaded earlier.
+        is_timestamp = getattr(field, "auto_now", False) or field.name == "last_login"
+        if not (is_expression or is_timestamp):
+            yield field
+
+
+def _arguments_of(methods: Collection[str]) -> Mapping[str, Any]:
+    """Return the variables of the innermost running call of these methods of Django, if any."""
+    frame = inspect.currentframe()
+    for _ in range(_MAX_FRAMES):
+        if frame is None:
+            break
+        is_named = frame.f_code.co_qualname in methods
+        if is_named and frame.f_globals["__name__"].startswith("django."):
+            return frame.f_locals
+        frame = frame.f_back
+    return {}
