@@ -34,6 +34,22 @@ def provider(key):
         time.sleep(0.01)
 """
 
+ADD_ONE = """
+import fencedlock
+from sqlalchemy import event
+
+def is_held(token):
+    holders = fencedlock.default_client().inspect(token.lock).holders
+    return [each.token_number for each in holders] == [int(token)]
+
+@app.post("/orders/{order_id}/pay")
+def add_one(order_id: int, session: Transaction, token: Token):
+    order = session.get(Order, order_id)
+    order.total += 1
+    event.listen(session, "after_commit", lambda _: provider(is_held(token)))
+    return order.total
+"""
+
 pytest.importorskip("fastapi", reason="fastapi is not installed")
 pytestmark = [
     pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here"),
@@ -204,3 +220,18 @@ def test_the_own_dependency_responds_with_409(
     with fencedlock.Lock("orders/1", client=client):
         assert service.pay().status_code == 409
     assert service.pay().status_code == 200
+
+
+@pytest.mark.parametrize("module", ["shop.py"], indirect=True)
+def test_the_committing_dependency_loses_no_update_even_without_its_check(
+    start: Callable[[], Service], module: Path
+) -> None:
+    dependency = named_block(PAGE, "fastapi-committing-dependency")
+    dependency = dependency.replace("fence.check(session, token)", "pass")
+    edit(module, "timeout=5", "timeout=50")
+    edit(module, "@app.post", f"{dependency}{ADD_ONE}@app.post")  # The first route wins.
+    service = start()
+    with ThreadPoolExecutor(8) as threads:
+        totals = threads.map(lambda _: service.pay().json(), range(16))
+        assert sorted(totals) == list(range(31, 47))
+    assert charges(module.parent) == ["True"] * 16  # Each commit happened under its lock.
