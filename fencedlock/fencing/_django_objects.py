@@ -86,10 +86,9 @@ class CheckedObjects:
             return
         self._loads[instance._state] = self._whole_load
         refreshed = _arguments_of(_REFRESH).get("self")
-        if (
-            refreshed is not None
-            and refreshed._meta.concrete_model is instance._meta.concrete_model
-        ):
+        if refreshed is None:
+            return
+        if refreshed._meta.concrete_model is instance._meta.concrete_model:  # not a related object
             old_fields = self._old_fields(refreshed) & instance.get_deferred_fields()
             self._loads[refreshed._state] = self._whole_load._replace(old_fields=old_fields)
 
@@ -139,7 +138,7 @@ class CheckedObjects:
         if instance._state.adding or instance.pk is None:
             self._loads[instance._state] = self._whole_load
             return
-        old_fields = self._old_fields(instance).intersection(vars(instance))  # not the deferred
+        old_fields = self._old_fields(instance) - instance.get_deferred_fields()
         refused = [field.name for field in fields if field.attname in old_fields]
         if refused:
             token = self._last_token

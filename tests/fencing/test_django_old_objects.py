@@ -18,6 +18,7 @@ from django.apps import apps
 from django.db import connections, transaction
 from django.db.models import F, signals
 from django.utils import timezone
+from django.utils.functional import SimpleLazyObject
 
 import fencedlock.asyncio
 from fencedlock import ConfigurationError, FencingToken
@@ -116,6 +117,9 @@ WRITES: dict[str, Callable[[Bank, Any], object]] = {
     "update_fields": lambda _, account: account.save(update_fields=["balance"]),
     "asave": lambda _, account: async_to_sync(account.asave)(),
     "bulk_update": lambda bank, account: bank.accounts.bulk_update([account], ["balance"]),
+    "bulk_update of a proxy": lambda bank, account: bank.accounts.bulk_update(
+        [SimpleLazyObject(lambda: account)], ["balance"]
+    ),
     "bulk_create": upsert,
 }
 
