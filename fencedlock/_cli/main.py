@@ -53,9 +53,10 @@ COMMANDS = {
         "run",
         "run a command while holding a lock",
         details=(
-            "The command gets the fencing token in the environment variable FENCEDLOCK_TOKEN. If "
-            "the lock is lost, the command is stopped. After 'fencedlock break' or data loss on "
-            "the lock server, the next holder may start before the command has stopped."
+            "The lock is held until the command and its background jobs have ended. The command "
+            "gets the fencing token in the environment variable FENCEDLOCK_TOKEN. If the lock is "
+            "lost, the command is stopped. After 'fencedlock break' or data loss on the lock "
+            "server, the next holder may start before the command has stopped."
         ),
         exit_status=(
             "normally the status of the command. It is 75 if the lock is busy, 74 if the lock was "
@@ -232,7 +233,8 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "run",
         "--kill-leftovers",
-        "before releasing the lock, stop any processes that the command left running (Linux only)",
+        "stop the background jobs and daemons that outlive the command by more than the grace "
+        "period, and then release the lock (Linux only)",
         action="store_true",
     )
     kind = parsers["run"].add_mutually_exclusive_group().add_argument

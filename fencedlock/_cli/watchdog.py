@@ -16,12 +16,11 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NamedTuple
 
-from fencedlock._platform import liveness
+from fencedlock._cli import descendants
 from fencedlock._platform.clock import now_seconds
 
 assert sys.platform != "win32"  # The command refuses to start there.
@@ -41,9 +40,6 @@ PASSED_SIGNALS = (
     signal.SIGUSR2,
 )
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-
-_PR_SET_PDEATHSIG = 1
-_PR_SET_CHILD_SUBREAPER = 36
 
 
 class Order(NamedTuple):
@@ -69,8 +65,8 @@ class Result(NamedTuple):
     """The watchdog's only message, which says how the command has ended."""
 
     status: int | None
-    """The exit status, or the negative number of a signal. None if the command was stopped, or was
-    never started, because the lease was running out.
+    """The exit status, or the negative number of a signal. None if the command or its background
+    jobs were stopped, or the command was never started, because the lease was running out.
     """
 
 
@@ -101,13 +97,13 @@ def watch(holder: socket.socket, program: list[str]) -> None:
     received: set[int] = set()
     job_control = (signal.SIGCHLD, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
     handle((*PASSED_SIGNALS, *job_control), received.add)
-    adopt_orphans()
+    jobs = descendants.follow_jobs()
     order = Order(*receive(holder))
     status = None
     try:
         if now_seconds() < order.deadline - order.grace_seconds:
             command = _start(program, os.environ | order.environment, received)
-            status = _Supervision(holder, command.pid, order).wait()
+            status = _Supervision(holder, command.pid, jobs, order).wait()
     except OSError as error:
         say(f"can't run {program[0]!r}: {error.strerror}")
         status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
@@ -126,7 +122,7 @@ def _start(
     program: list[str], environment: dict[str, str], received: set[int]
 ) -> subprocess.Popen[bytes]:
     def prepare() -> None:
-        _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        descendants.signal_at_end_of_parent(signal.SIGKILL)
         for number in PASSED_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, signal.SIG_DFL)
@@ -150,9 +146,12 @@ def _start(
 class _Supervision:
     """Supervises one command and the processes that it starts."""
 
-    def __init__(self, holder: socket.socket, pid: int, order: Order) -> None:
+    def __init__(
+        self, holder: socket.socket, pid: int, jobs: descendants.Jobs, order: Order
+    ) -> None:
         self._holder = holder
         self._pid = pid
+        self._jobs = jobs
         self._order = order
         self._deadline = order.deadline
         self._has_holder = True
@@ -163,13 +162,15 @@ class _Supervision:
         self._kill_at = math.inf
         """When to send SIGKILL. It is set when SIGTERM is sent to all processes."""
         self._was_stopped = False
+        self._has_announced_jobs = False
 
     def wait(self) -> int | None:
-        """Wait until the command has ended, and return the ``status`` for the :class:`Result`."""
+        """Wait for the command and its jobs, and return the ``status`` for the :class:`Result`."""
         woken, waker = socket.socketpair()
         waker.setblocking(False)
         signal.set_wakeup_fd(waker.fileno())
-        while reap(self._statuses) and not self._act(now_seconds()):
+        while self._has_work():
+            self._act(now_seconds())
             sources = [woken, self._holder] if self._has_holder else [woken]
             ready = select.select(sources, [], [], POLL_SECONDS / 2)[0]
             if woken in ready:
@@ -198,44 +199,47 @@ class _Supervision:
         if not (news.was_sent_to_group and is_in_group):
             os.kill(self._pid, news.signal)
 
-    def _act(self, now: float) -> bool:
-        """Send the signals that are due. Return True if the remaining processes may live on."""
-        if self._pid in self._statuses:
-            self._ended_at = min(self._ended_at, now)
+    def _has_work(self) -> bool:
+        """Return True while a process is left that the lock has to cover."""
+        has_children = descendants.reap(self._statuses)
+        if self._pid not in self._statuses:
+            return True
+        if not self._jobs.can_be_stopped:
+            return not self._was_stopped and self._jobs.are_running()
+        includes_daemons = self._order.kills_leftovers or self._was_interrupted()
+        return has_children and (includes_daemons or self._jobs.are_running())
+
+    def _was_interrupted(self) -> bool:
+        """Return True if a signal or a lost lock has cut the run short. The command has ended."""
+        return self._statuses[self._pid] < 0 or self._was_asked_to_stop or self._was_stopped
+
+    def _act(self, now: float) -> None:
+        """Send the signals that are due."""
         if self._kill_at < math.inf:
             if now >= self._kill_at:
-                signal_all(signal.SIGKILL, self._pid)
-        elif self._pid in self._statuses:
-            return self._settle_leftovers(now)
+                descendants.signal_all(signal.SIGKILL, self._pid)
         elif self._must_stop(now):
             self._was_stopped = True
             self._stop(now)
-        return False
+        elif self._pid in self._statuses:
+            self._settle_leftovers(now)
 
     def _must_stop(self, now: float) -> bool:
         stop_at = self._deadline - POLL_SECONDS - self._order.grace_seconds
         return now >= stop_at or not self._has_holder
 
-    def _settle_leftovers(self, now: float) -> bool:
-        """Handle processes that outlive the command. Return True if they may be left running."""
-        if self._statuses[self._pid] < 0 or self._was_asked_to_stop or self._must_stop(now):
+    def _settle_leftovers(self, now: float) -> None:
+        """Stop the processes that outlive the command, or say why the lock is still held."""
+        self._ended_at = min(self._ended_at, now)
+        is_overdue = now >= self._ended_at + self._order.grace_seconds
+        if self._jobs.can_be_stopped and self._was_interrupted():
             self._stop(now)
-            return False
-        # A background job may still be writing the command's output. A daemon has left the session.
-        has_jobs = any(each.session == os.getsid(0) for each in _descendants())
-        if not (has_jobs or self._order.kills_leftovers):
-            return True
-        if now < self._ended_at + self._order.grace_seconds:
-            return False
-        if self._order.kills_leftovers:
+        elif self._jobs.can_be_stopped and self._order.kills_leftovers and is_overdue:
             say("stopping the processes that the command left running")
             self._stop(now)
-            return False
-        say(
-            "the command left processes running, and they continue without the lock: pass "
-            "--kill-leftovers to stop them"
-        )
-        return True
+        elif is_overdue and not self._has_announced_jobs:
+            self._has_announced_jobs = True
+            say("the command has ended; keeping the lock until its background jobs end too")
 
     def _stop(self, now: float) -> None:
         """Send SIGTERM to all processes, and choose the time for SIGKILL."""
@@ -243,54 +247,5 @@ class _Supervision:
         last_moment = self._deadline - POLL_SECONDS
         if now < last_moment:  # if the lock is already lost, a shorter grace period would not help
             self._kill_at = min(self._kill_at, last_moment)
-        signal_all(signal.SIGTERM, self._pid)
-
-
-def reap(statuses: dict[int, int]) -> bool:
-    """Add the statuses of ended children to ``statuses``. Return True if any child is left."""
-    with suppress(ChildProcessError):
-        while True:
-            pid, status = os.waitpid(-1, os.WNOHANG)
-            if not pid:
-                return True
-            statuses.setdefault(pid, os.waitstatus_to_exitcode(status))
-    return False
-
-
-class _Process(NamedTuple):
-    pid: int
-    session: int
-
-
-def _descendants() -> Iterator[_Process]:
-    """Yield the descendants of this process, parents first. Only Linux tells them."""
-    children: dict[int, list[_Process]] = {}
-    for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, LookupError):
-            status = liveness.process_status(int(folder.name))
-            process = _Process(int(folder.name), status.session)
-            children.setdefault(status.parent_pid, []).append(process)
-    family = children.pop(os.getpid(), [])
-    while family:
-        process = family.pop(0)
-        family += children.pop(process.pid, [])
-        yield process
-
-
-def signal_all(number: int, *known: int) -> None:
-    """Send a signal to all descendants of this process. Outside of Linux, only to the known."""
-    for pid in [each.pid for each in _descendants()] if sys.platform == "linux" else known:
-        with suppress(OSError):
-            os.kill(pid, number)
-
-
-def adopt_orphans() -> None:
-    """Become the parent of any descendant whose own parent ends. Only Linux supports this."""
-    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
-
-
-def _prctl(option: int, value: int) -> None:
-    if sys.platform == "linux":
-        import ctypes
-
-        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0)
+        # The PID of a command that has ended may belong to another process by now.
+        descendants.signal_all(signal.SIGTERM, *{self._pid}.difference(self._statuses))

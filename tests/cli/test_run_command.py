@@ -22,6 +22,7 @@ import pytest
 import fencedlock
 from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
+from tests.support.programs import ROOT
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
@@ -88,11 +89,11 @@ def test_run_passes_token_and_stdin_and_returns_the_exit_status(
         ("x --permits 1 -- RUN x --permits 2 -- true", 0),
         ("x -- sh -c '(sleep 0.2; : >log) &' && test -e log", 0),
         ("x -- RUN x -- true", 125),
-        ("x --grace 0.1 -- sh -c 'sleep 600 &' 2</dev/null", 0),  # the message can't be written
+        ("x --grace 0.1 -- sh -c 'sleep 0.5 &' 2</dev/null", 0),  # the message can't be written
         ("x --permits 1 -- RUN x --permits 1 -- true", 125),
         ("x -n --url redis://127.0.0.1:1 -- true", 125),
         ("x --read --at-least 1 -- true", 125),
-        ("x y --grace 0.1 -- sh -c 'sleep 600 &'", 0),
+        ("x y --grace 0.1 -- sh -c 'sleep 0.5 &'", 0),
         ("x --permits 2 -- RUN x --permits 2 -- sh -c 'exit $FENCEDLOCK_SLOT'", 1),
     ],
 )
@@ -140,7 +141,7 @@ def test_concurrent_runs_exclude_each_other(shell: Shell, tmp_path: Path) -> Non
 def test_child_processes_are_gone_before_the_next_holder_acquires(
     fault: str, status: int, shell: Shell, server: RedisServer, client: fencedlock.Client
 ) -> None:
-    ttl = 3 if status == 74 else 600
+    ttl = 3 if fault in ("kill", "stop", "server") else 600
     run = shell(f"exec {RUN} x --ttl {ttl} -- sh -c 'setsid sleep 600 & echo $$ $!; wait'")
     family = list(map(int, run.stdout.readline().split()))
     if fault == "server":
@@ -224,7 +225,7 @@ def test_the_command_receives_a_signal_exactly_once(
     ("start", "options", "lives"),
     [
         ("setsid", "--grace 600", True),
-        ("nohup", "--grace 0.1", True),
+        ("nohup", "--grace 0.1 --kill-leftovers", False),
         ("setsid", "--grace 0.1 --kill-leftovers", False),
     ],
 )
@@ -247,6 +248,77 @@ def test_a_signal_ends_the_wait_for_background_jobs(shell: Shell) -> None:
     eventually(lambda: not psutil.pid_exists(command))
     run.terminate()
     assert (run.wait(), psutil.pid_exists(job)) == (0, False)
+
+
+WITHOUT_PROC = """
+import sys, tests.tools.like_macos.hiding as hiding
+hiding.hide()
+from fencedlock._cli.main import main
+sys.exit(main())
+"""
+RUN_WITHOUT_PROC = f"env PYTHONPATH={ROOT} {shlex.join([sys.executable, '-c', WITHOUT_PROC])} run"
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc, or hides it")
+
+
+@needs_linux
+@pytest.mark.parametrize(
+    ("program", "script"),
+    [
+        (RUN, "cat gate &"),
+        (RUN, "nohup cat gate >/dev/null 2>&1 &"),
+        (RUN, "( (cat gate &) & ) &"),
+        (RUN, "timeout 600 cat gate &"),
+        (RUN, "setsid sleep 5 >&- 2>&- & cat gate &"),
+        (RUN_WITHOUT_PROC, "exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; cat gate &"),
+    ],
+    ids=["job", "nohup", "double fork", "own process group", "beside a daemon", "without proc"],
+)
+def test_the_lock_is_held_until_the_background_jobs_end(
+    program: str, script: str, shell: Shell, client: fencedlock.Client, tmp_path: Path
+) -> None:
+    os.mkfifo(tmp_path / "gate")
+    run = shell(f"exec {program} x --grace 0.1 -- sh -c '{script} exit 3' 2>&1")
+    assert "keeping the lock until its background jobs end" in run.stdout.readline()
+    assert client.inspect("x").locked
+    (tmp_path / "gate").write_text("")
+    assert run.wait() == 3
+    assert not client.inspect("x").locked
+
+
+@needs_linux
+def test_a_job_may_pass_its_work_on_to_another_job(shell: Shell, tmp_path: Path) -> None:
+    relay = 'if [ "$1" = 0 ]; then : >done; else sleep 0.01; sh relay $(($1 - 1)) & fi'
+    (tmp_path / "relay").write_text(relay)
+    assert shell(f"{RUN} x --grace 0 -- sh relay 50 && test -e done").wait() == 0
+
+
+@needs_linux
+@pytest.mark.parametrize("program", [RUN, RUN_WITHOUT_PROC], ids=["with proc", "without proc"])
+def test_a_lock_that_is_lost_during_the_wait_for_jobs_is_reported(
+    program: str, shell: Shell, server: RedisServer
+) -> None:
+    run = shell(f"exec {program} x --ttl 6 --grace 0.1 -- sh -c 'sleep 600 & echo $!' 2>&1")
+    job = int(run.stdout.readline())
+    assert "keeping the lock" in run.stdout.readline()
+    server.kill()
+    assert "the command was stopped" in run.stdout.readline()
+    assert psutil.pid_exists(job) == (program != RUN)
+    server.start()
+    assert run.wait() == 74
+
+
+@needs_linux
+def test_a_job_that_cannot_be_stopped_keeps_the_lock(
+    shell: Shell, client: fencedlock.Client
+) -> None:
+    script = "sleep 600 & echo $!; wait"
+    run = shell(f"exec {RUN_WITHOUT_PROC} x --grace 0.1 --kill-leftovers -- sh -c '{script}' 2>&1")
+    job = int(run.stdout.readline())
+    run.terminate()
+    assert "keeping the lock" in run.stdout.readline()
+    assert client.inspect("x").locked
+    os.kill(job, signal.SIGKILL)
+    assert run.wait() == 128 + signal.SIGTERM
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs setsid(1)")
@@ -333,7 +405,7 @@ class TestPostgreSQL:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_the_wait_command_returns_after_run_is_killed(shell: Shell, server: RedisServer) -> None:
-    run = shell(f"exec {RUN} x --ttl 600 -- sh -c 'echo; sleep 600'")
+    run = shell(f"exec {RUN} x --ttl 3 -- sh -c 'echo; sleep 600'")
     run.stdout.readline()
     run.kill()
     assert main(["wait", "x", "--timeout", "60", "--url", server.url]) == 0
