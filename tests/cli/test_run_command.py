@@ -171,6 +171,18 @@ def test_a_command_that_ignores_sigterm_is_killed_when_the_lock_is_lost(
 
 
 @pytest.mark.slow
+def test_the_other_locks_are_released_if_one_is_lost(
+    shell: Shell, client: fencedlock.Client
+) -> None:
+    program = "import os; from fencedlock._cli.main import main; os._exit(main())"
+    run = shell(f"{sys.executable} -c '{program}' run x y --ttl 6 -- sh -c 'echo; exec sleep 600'")
+    run.stdout.readline()
+    client.force_release("x")
+    assert run.wait() == 74
+    assert not client.inspect("y").locked
+
+
+@pytest.mark.slow
 def test_sigterm_is_forwarded_to_the_command_but_not_its_children(shell: Shell) -> None:
     script = 'sleep 600 & trap "sleep 0.2; kill -USR2 $!; wait $!; exit \\$?" TERM; echo; wait'
     run = shell(f"exec {RUN} x -- sh -c '{script}'")
@@ -409,6 +421,21 @@ def test_the_wait_command_returns_after_run_is_killed(shell: Shell, server: Redi
     run.stdout.readline()
     run.kill()
     assert main(["wait", "x", "--timeout", "60", "--url", server.url]) == 0
+
+
+@needs_linux
+def test_the_embedded_server_frees_the_lock_of_a_killed_run_when_its_jobs_are_gone(
+    shell: Shell, connect: Connect, short_folder: Path
+) -> None:
+    url = f"embedded://{short_folder}/server"
+    client = connect(url)
+    client.ping()
+    script = 'trap "" TERM; sleep 600 & echo $!'
+    run = shell(f"exec {RUN} x --url {url} --ttl 600 --grace 1 -- sh -c '{script}'")
+    job = int(run.stdout.readline())
+    run.kill()
+    with fencedlock.Lock("x", client=client).within(60):
+        assert not psutil.pid_exists(job)
 
 
 @pytest.mark.parametrize(("options", "warns"), [("", True), ("-n", False), ("-w 1h", False)])
