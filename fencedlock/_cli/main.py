@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any, NamedTuple, NoReturn
 
 from fencedlock import FencedLockError, __version__
+from fencedlock._cli.process_list import own_arguments
 from fencedlock._platform.process import CAN_FORK, SHUTDOWN_SIGNALS
 
 CRONTAB = """a crontab line that runs a job at 03:00 on only one of several hosts:
@@ -276,12 +277,19 @@ def seconds(text: str) -> float:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the ``fencedlock`` command.
 
+    Args:
+        arguments: The words after ``fencedlock``. Defaults to the arguments of this process, which
+            executes its program again if they contain a password.
+
     Returns:
         The exit status. Unless the help of a subcommand says otherwise, it is 0 on success, 1 if a
         problem was found, 2 if the subcommand could not run, and 130 if it was interrupted.
     """
     parser = _parser()
-    words = list(sys.argv[1:] if arguments is None else arguments)
+    try:
+        words = own_arguments() if arguments is None else list(arguments)
+    except OSError as error:
+        parser.error(f"can't hide the password in the URL ({error.strerror}): set FENCEDLOCK_URL")
     is_run = next((word for word in words if word in COMMANDS), None) == "run"
     end = words.index("--") if is_run and "--" in words else len(words)
     if is_run and not words[end + 1 :] and not {"-h", "--help"} & set(words):
