@@ -124,9 +124,9 @@ def _is_in_our_session(pid: int) -> bool:
 
 
 def _prctl(option: int, value: int) -> bool:
-    is_done = False
+    status = -1
     if sys.platform == "linux":
         import ctypes
 
-        is_done = ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0) == 0
-    return is_done
+        status = int(ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0))
+    return status == 0
