@@ -14,8 +14,9 @@ from fencedlock._base.handle import handle_of
 from fencedlock._base.permits import BasePermit
 from fencedlock._client.client import Client, state_of
 from fencedlock._core.capabilities import Feature
+from fencedlock._decorators.lazy import raise_if_lazy
 from fencedlock._decorators.names import template
-from fencedlock._decorators.results import StreamCheck, raise_if_unfinished
+from fencedlock._decorators.results import raise_if_not_awaited, raise_if_unfinished
 from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.log import logger
 from fencedlock._runtime.owners import raise_if_no_task
@@ -28,7 +29,6 @@ _File = TypeVar("_File", bound=IO[Any])
 _Stream = TypeVar("_Stream", bound=Iterator[Any] | AsyncIterator[Any])
 
 _BUSY = ("wait", "skip", "retry")
-_CHECK = "_fencedlock_stream_check"
 
 
 class LimitOptions(TypedDict, total=False):
@@ -107,12 +107,8 @@ def locking_decorator(
         if shape.is_generator:
             wrap_stream = wrap_async_generator if shape.is_async else wrap_generator
             return wrap_stream(function, new_lock, timeout_seconds, skips)
-        # Stacked decorators share one check, so that the function gets one warning.
-        check = getattr(function, "__dict__", {}).get(_CHECK) or StreamCheck(function, name)
         wrap = _wrap_coroutine if shape.is_async else _wrap_function
-        wrapper = wrap(function, new_lock, timeout_seconds, skips, check)
-        setattr(wrapper, _CHECK, check)
-        return wrapper
+        return wrap(function, new_lock, timeout_seconds, skips, name)
 
     return decorate
 
@@ -122,7 +118,7 @@ def _wrap_function(
     new_lock: Callable[..., Any],
     timeout_seconds: float | None,
     skips: Callable[[AcquireTimeoutError], bool],
-    warn_of_stream: StreamCheck,
+    name: str,
 ) -> Callable[..., Any]:
     @functools.wraps(function)
     def call_alone(*args: Any, **kwargs: Any) -> Any:
@@ -143,7 +139,7 @@ def _wrap_function(
             # Interrupts: no call. The heartbeat may be about to release the permit.
             if permit is not None:
                 permit.borrower = None
-        warn_of_stream(result)
+        raise_if_lazy(function, name, result)
         return result
 
     return call_alone
@@ -154,7 +150,7 @@ def _wrap_coroutine(
     new_lock: Callable[..., Any],
     timeout_seconds: float | None,
     skips: Callable[[AcquireTimeoutError], bool],
-    warn_of_stream: StreamCheck,
+    name: str,
 ) -> Callable[..., Any]:
     @functools.wraps(function)
     async def await_alone(*args: Any, **kwargs: Any) -> Any:
@@ -165,11 +161,12 @@ def _wrap_coroutine(
                 has_begun = True
                 _lend_if_permit(lock)
                 result = await function(*args, **kwargs)
+                raise_if_not_awaited(function, result)
         except AcquireTimeoutError as error:
             if has_begun or not skips(error):
                 raise
             return None
-        warn_of_stream(result)
+        raise_if_lazy(function, name, result)
         return result
 
     return await_alone

@@ -88,10 +88,6 @@ def limited(
     Returns:
         A decorator for a function, a method or a generator function, with or without ``async``.
 
-    Warns:
-        RuntimeWarning: The decorated function has returned an iterator or a streaming response,
-            which is read after the release. Each function causes this warning only once.
-
     Raises:
         ConfigurationError: An argument is invalid, or ``name`` refers to a parameter that the
             function does not have. ``ttl`` and ``max_hold`` are not checked until the function
@@ -103,6 +99,9 @@ def limited(
         ConfigurationError: Raised by a call of the decorated function, if a compiler or a
             decorator below this one hides that the function is a generator or an ``async def``
             function. Its body would run only after the permit was released.
+        ConfigurationError: Raised by a call of the decorated function after it has run, if it
+            returns a :ref:`lazy result <lazy-results>`, such as an iterator or a streaming
+            response.
 
     Example:
         >>> @fencedlock.limited("llm/{customer}", 5, timeout=30)
