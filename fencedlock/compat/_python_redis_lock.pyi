@@ -14,6 +14,8 @@ class Lock:
     # The private names that redis_lock.py uses.
     _client: Any
     _name: str
+    @staticmethod
+    def _lock_renewer(name: str, lockref: object, interval: float, stop: Any) -> None: ...
     def __init__(
         self,
         redis_client: Any,

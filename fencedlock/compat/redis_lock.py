@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from fencedlock._platform.log import logger
 from fencedlock._token import FencingToken
 from fencedlock.compat._additions import Additions
 from fencedlock.compat._keys import TOKEN_KEY, Key
@@ -36,6 +38,8 @@ __all__ = [
     "reset_all",
 ]
 
+_MAX_RETRY_PAUSE_SECONDS = 1.0
+
 
 class NoTokenError(NotAcquired, AttributeError):
     """The caller read ``fencing_token``, but does not hold the lock.
@@ -49,7 +53,8 @@ class Lock(OriginalLock):
     """A drop-in replacement for ``redis_lock.Lock`` that adds a :attr:`fencing_token`.
 
     This lock has the same methods, errors and Redis key as the lock of python-redis-lock, so the
-    two exclude each other. It does not exclude :class:`fencedlock.Lock`.
+    two exclude each other. It does not exclude :class:`fencedlock.Lock`. Unlike the original, it
+    retries a renewal of ``auto_renewal=True`` that has failed.
 
     Args:
         *args: The positional arguments of ``redis_lock.Lock``.
@@ -122,10 +127,47 @@ class Lock(OriginalLock):
         """
         finish(self._fencedlock.release(_key_of(self), super().release))
 
+    @staticmethod
+    def _lock_renewer(name: str, lockref: object, interval: float, stop: threading.Event) -> None:
+        """Run the original's renewal loop, which ends at any error, until the lock is lost."""
+        pauses = _Pauses(stop)
+        while True:
+            try:
+                return OriginalLock._lock_renewer(name, lockref, interval, pauses)  # noqa: SLF001
+            except (NotAcquired, NotExpirable):
+                raise
+            except Exception as error:
+                # A record that had the error would keep the lock alive through the traceback.
+                logger.warning("lock %r could not be renewed; trying again: %s", name, repr(error))
+                pauses.shorten_next()
+
+
+class _Pauses:
+    """Stands for the event on which the original waits before each renewal.
+
+    The original renews when a third of the expiry is left, so a retry can't wait a whole interval.
+    """
+
+    def __init__(self, stop: threading.Event) -> None:
+        self._stop = stop
+        self._is_retry = False
+
+    def shorten_next(self) -> None:
+        """Record that a renewal has failed."""
+        self._is_retry = True
+
+    def wait(self, timeout: float) -> bool:
+        """Wait until the next renewal is due. Return True if the lock is being released."""
+        seconds = min(timeout / 10, _MAX_RETRY_PAUSE_SECONDS) if self._is_retry else timeout
+        self._is_retry = False
+        return self._stop.wait(seconds)
+
 
 def _require_internals(lock: Lock) -> None:
     """Raise ConfigurationError if the original lacks a private attribute that this module uses."""
     missing = [name for name in ("_client", "_name") if not hasattr(lock, name)]
+    if not hasattr(OriginalLock, "_lock_renewer"):
+        missing.append("_lock_renewer")
     if missing:
         raise ConfigurationError(
             "fencedlock does not support this version of python-redis-lock, whose Lock has no "

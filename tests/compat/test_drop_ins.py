@@ -421,6 +421,76 @@ def test_renews_extends_the_ttl_until_release(
     assert "fencedlock-renewal" not in [thread.name for thread in threading.enumerate()]
 
 
+@each_of(*DROP_INS)
+@pytest.mark.parametrize("fault", ["refusal", "lost connection"])
+def test_renewal_goes_on_after_an_error(
+    cls: type,
+    fault: str,
+    locks: Locks,
+    own_server: NewRedis,
+    proxy: NewProxy,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    server = own_server()
+    link = proxy(server)
+    lock = locks(renewed(cls), 9, link.url)
+    if issubclass(cls, redis_lock.Lock):
+        lock.lock._lock_renewal_interval = 3  # the documented way to choose the interval
+    assert lock.acquire()
+    with server.client() as admin:
+        if fault == "refusal":
+            admin.config_set("min-replicas-to-write", 1)
+        else:
+            link.rule = lambda _request: HOLD_AND_CUT
+        eventually(lambda: "could not be renewed" in caplog.text)
+        admin.config_set("min-replicas-to-write", 0)
+        link.rule = lambda _request: None
+        wait_for_renewal(admin, locks.key)
+    lock.release()
+    assert lock.acquire()
+    lock.release()
+
+
+def test_auto_renewal_retries_early_and_then_returns_to_its_interval(raw: Any, name: str) -> None:
+    class Failing(redis_lock.Lock):
+        def extend(self, expire: float | None = None) -> None:
+            if errors:
+                raise errors.pop()
+            assert expire == 9
+
+    errors = [redis.ConnectionError(), redis.TimeoutError()]
+    lock = Failing(raw, name, expire=9, auto_renewal=True)
+    stop = mock.Mock(**{"wait.side_effect": [False, False, False, True]})
+    lock._lock_renewer(name, lambda: lock, 6, stop)
+    assert [each.args[0] for each in stop.wait.call_args_list] == [6, 0.6, 0.6, 6]
+
+
+def test_auto_renewal_reports_a_lost_lock_as_the_original_does(
+    raw: Any, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reports: list[Any] = []
+    monkeypatch.setattr(threading, "excepthook", reports.append)
+    lock = redis_lock.Lock(raw, name, expire=1, auto_renewal=True)
+    assert lock.acquire(timeout=60)  # without auto_renewal, this timeout would be too large
+    lock.reset()
+    eventually(lambda: reports)
+    assert reports[0].exc_type is redis_lock.NotAcquired
+
+
+def test_auto_renewal_stops_for_a_dropped_lock_after_an_error(
+    own_server: NewRedis, caplog: pytest.LogCaptureFixture
+) -> None:
+    with own_server().client() as admin:
+        lock: Any = redis_lock.Lock(admin, "x", expire=1, auto_renewal=True)
+        admin.execute_command("ACL SETUSER default -evalsha")
+        assert lock.acquire()
+        eventually(lambda: "could not be renewed" in caplog.text)
+        thread = lock._lock_renewal_thread
+        del lock
+        collect_garbage()
+        eventually(lambda: not thread.is_alive())
+
+
 @RENEWABLE
 def test_renewal_stops_when_the_lock_is_garbage_collected(
     cls: type, locks: Locks, raw: Any
