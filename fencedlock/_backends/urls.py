@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
-from urllib.parse import parse_qsl, quote, unquote
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from fencedlock.errors import ConfigurationError
 
@@ -54,6 +55,9 @@ _CREDENTIALS = re.compile(r"(pass[a-z]*|pwd)\s*=|://.*@", re.IGNORECASE | re.DOT
 
 _PLACE_OPTIONS = ("db", "host", "hostaddr", "port", "dbname", "service")
 """The options that say where the locks are stored."""
+
+_SERVER_OPTIONS = ("host", "hostaddr", "port", "service")
+"""The options that say where the server is."""
 
 _HOST_LISTS = ("host", "hostaddr", "port")
 """The options of libpq that have one value for each host."""
@@ -98,7 +102,7 @@ class Host(NamedTuple):
 
     def __str__(self) -> str:
         name = self.name
-        if name.startswith("/"):
+        if name.startswith(("/", "@")):  # a folder or an abstract socket
             name = quote(name, safe="")
         elif ":" in name:
             name = f"[{quote(name, safe=':')}]"
@@ -138,6 +142,32 @@ class Address:
             for name, value in self._defaults_of_libpq().items():
                 options[name] = options.get(name) or _quoted(value)
         return replace(self, alias="", path=_quoted(self.path), options=options).shown
+
+    @property
+    def server_and_user(self) -> Hashable:
+        """Identifies what a password is valid for, which is the same for all databases."""
+        path = ""
+        if self.scheme == "unix":
+            path = self.path
+        elif self.scheme.endswith("+sentinel"):
+            path = self.path.strip("/").partition("/")[0]  # the name of the service
+        option = self.options.get
+        user = option("user") or self.user or option("username", "")
+        return self.scheme, self.hosts, path, user, *map(option, _SERVER_OPTIONS)
+
+    @property
+    def url(self) -> str:
+        """A URL that :func:`parsed` turns into the same parts, including the password."""
+        login = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@"
+        query = urlencode(self.options, quote_via=quote, errors="surrogatepass")
+        path = quote(self.path, errors="surrogatepass")
+        url = f"{self._server}{path}{'?' if query else ''}{query}"
+        return url.replace("://", f"://{login}", 1) if self.user or self.password else url
+
+    def without_secrets(self) -> Address:
+        """Return the address without its password, and without those in its options."""
+        options = {name: text for name, text in self.options.items() if not _is_secret(name, text)}
+        return replace(self, password="", options=options)
 
     def _defaults_of_libpq(self) -> dict[str, str]:
         """Return what libpq uses for the parts of the place that the address leaves out."""
@@ -284,6 +314,14 @@ def _has_misplaced_password(
         re.search(separator, text) or _CREDENTIALS.search(unquote(text))
         for text, separator in parts
     )
+
+
+def _is_secret(option: str, value: str) -> bool:
+    if value and option == "listen_url":
+        with suppress(ConfigurationError):
+            listen_address = parsed(value)
+            return listen_address.without_secrets() != listen_address
+    return bool(value and _SECRET_OPTION.fullmatch(option))
 
 
 def _quoted(text: str) -> str:
