@@ -14,6 +14,8 @@ MAX_TOKEN = 2**63 - 1
 _TEXT_FORM = re.compile(r"([0-9]{1,19})@((?:[A-Za-z0-9_.~/:#-]|%[0-9A-Fa-f]{2})+)")
 _SLOT_NAME = re.compile(r"(.*)#slot(0|[1-9][0-9]{0,17})", re.DOTALL)
 
+_set_field = object.__setattr__
+
 
 class NameAndSlot(NamedTuple):
     """The name of a lock or semaphore, and the slot if there is one."""
@@ -22,9 +24,17 @@ class NameAndSlot(NamedTuple):
     slot: int | None
 
 
+def plain_str(text: str) -> str:
+    """Return the ``str`` that is equal to an instance of a subclass, such as an enum's member.
+
+    Formatting and database drivers can turn such an instance into a different text.
+    """
+    return str.__str__(text) if issubclass(type(text), str) else str(text)  # or a lazy proxy
+
+
 def slot_name(name: str, slot: int) -> str:
     """Return the name in the tokens of one slot of a semaphore. No lock can have that name."""
-    return f"{name}#slot{slot}"
+    return f"{plain_str(name)}#slot{slot}"
 
 
 def split_slot(lock: str) -> NameAndSlot:
@@ -35,7 +45,7 @@ def split_slot(lock: str) -> NameAndSlot:
     return NameAndSlot(match[1], int(match[2]))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class FencingToken:
     """A number that increases each time a lock is acquired, together with the lock's name.
 
@@ -71,6 +81,12 @@ class FencingToken:
     """The name of the lock that issued the token."""
     value: int
     """The number. Tokens increase, but are not necessarily consecutive."""
+
+    def __init__(self, lock: str, value: int) -> None:
+        if type(lock) is not str and isinstance(lock, str):
+            lock = plain_str(lock)
+        _set_field(self, "lock", lock)
+        _set_field(self, "value", value)
 
     @classmethod
     def parse(cls, text: str) -> FencingToken:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from fencedlock._core.validation import QUOTES
 from fencedlock.errors import ConfigurationError
 
 _URL = re.compile(
@@ -222,6 +223,11 @@ def parsed(url: str) -> Address:
         ConfigurationError: The URL is invalid. The message does not quote the URL.
     """
     url = url.strip()
+    if url.startswith(QUOTES):
+        raise ConfigurationError(
+            "the URL of the lock server begins with a quote: remove the quotes around it, which "
+            "some readers of env files keep"
+        )
     is_libpq = url.lower().startswith("postgres")
     found = (_LIBPQ_URL if is_libpq else _URL).fullmatch(url)
     if found is None:

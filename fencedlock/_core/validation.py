@@ -1,7 +1,7 @@
 """Validation of the names and durations that users pass, for every backend.
 
 Each ``checked_*`` function returns its argument if it is valid, and raises ConfigurationError
-otherwise. Durations are returned in seconds.
+otherwise. Durations are returned in seconds, and names as a plain ``str``.
 """
 
 from __future__ import annotations
@@ -11,24 +11,21 @@ from collections.abc import Collection, Iterable, Mapping
 from datetime import timedelta
 from urllib.parse import quote
 
-from fencedlock._token import split_slot
+from fencedlock._token import plain_str, split_slot
 from fencedlock.errors import ConfigurationError
 
 MAX_NAME_BYTES = 4096
 
 _NEVER_IN_NAMESPACES = re.compile(r"[%{}\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
+QUOTES = tuple("\"'`\u2018\u2019\u201c\u201d")
+"""What an env file, or text that is pasted from a document, can leave around a value."""
+
 
 def checked_name(name: str) -> str:
     """Validate the name of a lock."""
-    if not isinstance(name, str):
-        words = f"a lock's name must be a str, not {type(name).__name__}: {name!r}"
-        if hasattr(name, "__fspath__"):
-            words += (
-                ". fencedlock does not lock files. To use a path as the name, pass "
-                "os.path.realpath(path)"
-            )
-        raise ConfigurationError(words)
+    if type(name) is not str:
+        name = _converted_name(name)
     if not name:
         raise ConfigurationError(
             "a lock's name must not be empty: name the thing that it protects, for example "
@@ -53,10 +50,30 @@ def checked_name(name: str) -> str:
     return name
 
 
+def _converted_name(name: object) -> str:
+    if isinstance(name, str):
+        return plain_str(name)
+    words = f"a lock's name must be a str, not {type(name).__name__}: {name!r}"
+    if hasattr(name, "__fspath__"):
+        words += (
+            ". fencedlock does not lock files. To use a path as the name, pass "
+            "os.path.realpath(path)"
+        )
+    raise ConfigurationError(words)
+
+
 def checked_namespace(namespace: str) -> str:
     """Validate a namespace, which is the prefix of every key."""
     if not isinstance(namespace, str) or not namespace:
         raise ConfigurationError(f"namespace must be a non-empty str, not {namespace!r}")
+    namespace = plain_str(namespace)
+    ends = namespace[0] + namespace[-1]
+    if any(end in QUOTES or end == " " or not end.isprintable() for end in ends):
+        raise ConfigurationError(
+            "namespace must not begin or end with a quote, a blank or an invisible character, "
+            f"because {namespace!r} would not share its locks with the same name without them: "
+            "remove those characters"
+        )
     if forbidden := _NEVER_IN_NAMESPACES.search(namespace):
         raise ConfigurationError(
             f"namespace must be a str without the character {forbidden[0]!r}: remove that "

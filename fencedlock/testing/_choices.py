@@ -21,6 +21,8 @@ def digest_of(choice: object) -> str:
 
 def _text_of(choice: object) -> str:
     """Describe a choice. Its ``repr()`` may contain an address or depend on the hash seed."""
+    if isinstance(choice, Enum) and choice == choice.value:
+        choice = choice.value
     if isinstance(choice, bytes | None):
         return repr(choice)
     if isinstance(choice, str | Number | Enum | PurePath | UUID):

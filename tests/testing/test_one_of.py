@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import os
 import signal
 from collections.abc import Callable
@@ -331,6 +332,11 @@ def test_choices_are_identified_by_their_contents() -> None:
     assert digest_of({"a": [1], "b": {0, 8}}) == digest_of({"b": {8, 0}, "a": (1,)})
     different = [Account("a"), Account("b"), Path("a"), b"a", None, "a,b", ["a", "b"], ["b", "a"]]
     assert len(set(map(digest_of, different))) == len(different)
+
+
+def test_an_enum_member_is_the_same_choice_as_the_value_that_it_equals() -> None:
+    browser = enum.Enum("browser", {"FIREFOX": "firefox"}, type=str)
+    assert digest_of([*browser]) == digest_of(["firefox"])
 
 
 def test_a_choice_that_other_processes_cannot_recognize_is_rejected() -> None:
