@@ -7,9 +7,11 @@ import re
 from collections.abc import Callable, Mapping, MappingView
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from enum import Enum
 from string import Formatter
 from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
 
 from fencedlock._decorators.results import name_of_function
 from fencedlock.errors import ConfigurationError
@@ -25,11 +27,22 @@ _ITEMS = re.compile(r"\{.*[,:] .*\}")
 _QUOTED = re.compile(r"'(?:[^'\\]|\\.)*'" r'|"(?:[^"\\]|\\.)*"')
 """How Python shows a string inside a tuple or a dataclass. The string may contain JSON."""
 
+_BYTES = re.compile(r"(?:[(\[=]|, )b''")
+"""How Python shows bytes inside a tuple or a dataclass, once all quotes have been emptied."""
+
+_MEMBER = re.compile(rf"{_QUOTED.pattern}|<\w+\.[\w|]+: ({_QUOTED.pattern}|[^<>'\"]+)>")
+"""How a dataclass shows an enum's member, as in ``<Color.RED: 'red'>``. The group is the value."""
+
 _UNORDERED = (Mapping, MappingView, AbstractSet, SimpleNamespace)
 """The text of these values lists their items in the order of insertion, or of their hashes."""
 
-_PUNCTUATION = re.compile(r"[<{(=]")
-"""Each text that is refused has one of these characters, and few names do."""
+_PUNCTUATION = re.compile(r"[<{(=\[]")
+"""The text of an object that needs a check has one of these characters, and few names do."""
+
+_PLAIN = frozenset({str, int, UUID})
+"""The usual types of a field, whose text needs no check."""
+
+_FORMATTER = Formatter()
 
 
 def raise_if_no_name(name: object, decorator: str) -> None:
@@ -43,6 +56,8 @@ def raise_if_no_name(name: object, decorator: str) -> None:
 def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
     """Return a function that makes the name of a lock from the arguments of a call.
 
+    An enum's member counts as its value.
+
     Raises ConfigurationError if the name has a field that is no parameter of the function. The
     returned function raises it if equal arguments could produce different names.
     """
@@ -54,15 +69,6 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
     except ValueError:
         signature = inspect.Signature()
 
-    bind = _binder(signature)
-
-    def name_of(*args: Any, **kwargs: Any) -> str:
-        arguments = bind(args, kwargs)
-        filled = name.format_map(arguments)
-        if _PUNCTUATION.search(filled):
-            _FieldCheck(name).vformat(name, (), arguments)
-        return filled
-
     try:
         name.format(**dict.fromkeys(signature.parameters, _ANYTHING))
     except (LookupError, ValueError) as error:
@@ -71,7 +77,9 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
             f"{name_of_function(function)}{signature}. For a literal brace, write {{{{ or }}}}. "
             "If a compiler hides the parameters, acquire the lock inside the function instead"
         ) from error
-    return name_of
+    bind = _binder(signature)
+    fill = _filler(name, name)
+    return lambda *args, **kwargs: fill(bind(args, kwargs))
 
 
 def _binder(signature: inspect.Signature) -> Callable[[tuple[Any, ...], _Arguments], _Arguments]:
@@ -97,39 +105,85 @@ def _binder(signature: inspect.Signature) -> Callable[[tuple[Any, ...], _Argumen
     return bind
 
 
-class _FieldCheck(Formatter):
-    """Refuses a field whose text can differ between equal calls, which would get different locks.
+def _filler(text: str, name: str) -> Callable[[_Arguments], str]:
+    """Return a function that fills in ``text``, which is the template ``name`` or a spec in it."""
+    parts = [
+        (literal, field, conversion, _filler(spec, name) if spec else None)
+        for literal, field, spec, conversion in _FORMATTER.parse(text)
+    ]
+
+    def fill(arguments: _Arguments) -> str:
+        filled = ""
+        for literal, field, conversion, fill_spec in parts:
+            filled += literal
+            if field is None:
+                continue
+            if field in arguments:
+                value = arguments[field]
+            else:
+                value, _ = _FORMATTER.get_field(field, (), arguments)
+            spec = "" if fill_spec is None else fill_spec(arguments)
+            if conversion is None and type(value) in _PLAIN:
+                filled += format(value, spec)
+            else:
+                filled += _text_of(value, conversion, spec, name)
+        return filled
+
+    return fill
+
+
+def _text_of(value: object, conversion: str | None, spec: str, name: str) -> str:
+    """Format one field of the template ``name``."""
+    value = _without_enums(value)
+    if isinstance(value, (bytes, bytearray)):
+        raise _bytes_refused(repr(value), name)
+    if conversion is None:
+        return _stable(format(value, spec), value, name)
+    converted = _FORMATTER.convert_field(value, conversion)
+    return format(_stable(converted, value, name), spec)  # The spec may cut off an address.
+
+
+def _without_enums(value: Any) -> object:
+    """Replace an enum's member with its value, also in the tuple of ``*args`` or in a list."""
+    if isinstance(value, Enum):
+        return _without_enums(value.value)
+    if type(value) in (tuple, list):
+        return type(value)(map(_without_enums, value))
+    return value
+
+
+def _stable(text: str, value: object, name: str) -> str:
+    """Return the text of a field, or refuse it if it can differ between calls for the same thing.
 
     The check reads the text, because the object may be inside a tuple or a dataclass, and because
     its class may have given it a suitable text.
     """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def convert_field(self, value: Any, conversion: str | None) -> Any:
-        converted = super().convert_field(value, conversion)
-        return converted if conversion is None else self._checked(value, converted)
-
-    def format_field(self, value: Any, format_spec: str) -> str:
-        return self._checked(value, format(value, format_spec))
-
-    def _checked(self, value: object, text: str) -> str:
-        if isinstance(value, str | bytes) or not _PUNCTUATION.search(text):
-            return text
-        if _ADDRESS.search(text):
-            raise ConfigurationError(
-                f"can't fill in the lock name {self._name!r} with {text}, because a memory address "
-                "is different in each process, so the calls would not exclude each other. Use an "
-                "attribute that identifies the object, as in 'accounts/{account.id}'"
-            )
-        if isinstance(value, _UNORDERED) or _ITEMS.search(_QUOTED.sub("", text)):
-            raise ConfigurationError(
-                f"can't fill in the lock name {self._name!r} with {text}, because equal dicts and "
-                "sets can list their items in different orders, so the calls would not exclude "
-                "each other. Name the items that identify the work, as in 'shops/{kwargs[shop]}'"
-            )
+    if isinstance(value, str) or not _PUNCTUATION.search(text):
         return text
+    text = _MEMBER.sub(lambda found: found[1] or found[0], text)
+    unquoted = _QUOTED.sub("''", text)
+    if _BYTES.search(unquoted):
+        raise _bytes_refused(text, name)
+    if _ADDRESS.search(text):
+        raise ConfigurationError(
+            f"can't fill in the lock name {name!r} with {text}, because a memory address "
+            "is different in each process, so the calls would not exclude each other. Use an "
+            "attribute that identifies the object, as in 'accounts/{account.id}'"
+        )
+    if isinstance(value, _UNORDERED) or _ITEMS.search(unquoted):
+        raise ConfigurationError(
+            f"can't fill in the lock name {name!r} with {text}, because equal dicts and "
+            "sets can list their items in different orders, so the calls would not exclude "
+            "each other. Name the items that identify the work, as in 'shops/{kwargs[shop]}'"
+        )
+    return text.replace("'__mp_main__.", "'__main__.")  # A spawned worker renames its main module.
+
+
+def _bytes_refused(text: str, name: str) -> ConfigurationError:
+    return ConfigurationError(
+        f"can't fill in the lock name {name!r} with {text}, because bytes would get another lock "
+        "than the same text as a str. Decode the bytes before the call, or pass their hex()"
+    )
 
 
 class _Anything:

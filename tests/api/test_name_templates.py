@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import functools
 import inspect
 import itertools
@@ -11,15 +12,19 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 from pathlib import PurePosixPath
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
+from uuid import UUID
 
 import pytest
 
 import fencedlock
 from fencedlock import exclusive, limited, requires
 from fencedlock._decorators.names import _binder, template
+from fencedlock.testing import hold_elsewhere
 
 REFUSAL = r"can't fill in the lock name '.*/\{.*' with .* at 0x.*a memory address"
 
@@ -54,6 +59,20 @@ class Record(dict[str, int]):
 @dataclass
 class Order:
     account: object
+
+
+class Key(NamedTuple):
+    part: object
+
+
+class Color(str, enum.Enum):  # noqa: UP042 - unlike a StrEnum, it is formatted as Color.RED
+    RED = "red"
+
+
+class Size(enum.Enum):
+    LARGE = 3
+    RAW = b"raw"
+    BOTH = (Color.RED, 3)
 
 
 ACCOUNT = Account()
@@ -161,6 +180,75 @@ def test_a_value_with_its_own_text_is_accepted(
         return client.inspect(f"{name}/{text}").locked
 
     assert charge(value)
+
+
+@pytest.mark.parametrize(("member", "plain"), [(Color.RED, "red"), (Size.LARGE, 3)])
+@pytest.mark.parametrize(
+    ("field", "wrap"),
+    [
+        *[(field, lambda value: value) for field in ("{v}", "{v!s}", "{v!r}", "{v!a:>9}", "{v:9}")],
+        ("{v.account}", Order),
+        ("{v[key]}", lambda value: {"key": value}),
+        ("a/{v}", lambda value: ("<A.B: 1>", [value])),
+        ("{v}", Key),
+        ("{v}", Order),
+    ],
+)
+def test_an_enum_member_counts_as_its_value(
+    field: str, wrap: Callable[[object], object], member: enum.Enum, plain: object
+) -> None:
+    assert template(field, lambda v: None)(wrap(member)) == field.format(v=wrap(plain))
+
+
+def test_an_enum_member_keeps_its_attributes_and_can_be_a_format_spec() -> None:
+    name_of = template("{a.name}/{a.value}/{n:0{b}}/{c}", lambda a, b, c, n: None)
+    assert name_of(Color.RED, Size.LARGE, Size.BOTH, 7) == "RED/red/007/('red', 3)"
+
+
+def test_an_enum_member_and_its_string_exclude_each_other(client: fencedlock.Client) -> None:
+    @exclusive("colors/{color}", busy="skip", client=client)
+    def paint(color: str) -> bool:
+        return True
+
+    with hold_elsewhere("colors/red", client=client):
+        assert not paint(Color.RED)
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        *[(field, b"7") for field in ("{v}", "{v!s}", "{v!r:.1}", "{v!a}", "{v:>9}", "{v!s:{v}}")],
+        ("{v}", bytearray(b"7")),
+        ("{v}", Size.RAW),
+        ("{v.account}", Order(b"7")),
+        ("{v[0]}", [b"7"]),
+        ("{v}", [b"it's"]),
+        ("{v}", ("a", bytearray())),
+        ("{v}", Order(b"7")),
+    ],
+)
+def test_bytes_are_refused(field: str, value: object) -> None:
+    with pytest.raises(fencedlock.ConfigurationError, match="Decode the bytes"):
+        template(field, lambda v: None)(value)
+
+
+@pytest.mark.parametrize("field", ["a/{v}", "{v!r}/{{b}}", "{v!s:>40}", "{v!s:>{width}}{v}"])
+@pytest.mark.parametrize(
+    "value",
+    [
+        *("b'7'", "<Color.RED: 'red'>", 7, 7.0, True, None, Decimal("7.50"), UUID(int=7)),
+        *(date(2020, 1, 2), PurePosixPath("[plan b's or c's]"), ("club", "b'7'"), [7], Key("b")),
+    ],
+    ids=repr,
+)
+def test_other_values_are_formatted_as_python_does(field: str, value: object) -> None:
+    assert template(field, lambda v, width: None)(value, 9) == field.format(v=value, width=9)
+
+
+def test_a_class_of_the_main_module_has_the_same_name_in_a_spawned_worker() -> None:
+    name_of = template("{cls}", lambda cls: None)
+    classes = [type("Job", (), {"__module__": module}) for module in ("__main__", "__mp_main__")]
+    assert set(map(name_of, classes)) == {"<class '__main__.Job'>"}
 
 
 @pytest.mark.parametrize("decorator", ["exclusive", "limited", "requires"])
