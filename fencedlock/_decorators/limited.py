@@ -94,8 +94,8 @@ def limited(
             is called.
         ConfigurationError: The client uses a quorum of Redis servers. Without ``client=``, each
             call raises the error.
-        ConfigurationError: Raised by a call of the decorated function, if an argument would put a
-            :ref:`memory address <objects-in-names>` into the name.
+        ConfigurationError: Raised by a call of the decorated function, if an argument has
+            :ref:`no stable text <objects-in-names>` for the name, such as bytes or a set.
         ConfigurationError: Raised by a call of the decorated function, if a compiler or a
             decorator below this one hides that the function is a generator or an ``async def``
             function. Its body would run only after the permit was released.

@@ -105,8 +105,8 @@ def requires(name: str) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]:
         ConfigurationError: ``name`` refers to a parameter that the function does not have, or the
             function is a generator. If a compiler or another decorator hides the generator, a call
             raises the error.
-        ConfigurationError: Raised by a call of the decorated function, if an argument would put a
-            :ref:`memory address <objects-in-names>` into the name.
+        ConfigurationError: Raised by a call of the decorated function, if an argument has
+            :ref:`no stable text <objects-in-names>` for the name, such as bytes or a set.
         NotOwnedError: Raised by a call of the decorated function, if the caller does not hold the
             lock.
         LockLostError: Raised by a call of the decorated function, if the lease was lost.

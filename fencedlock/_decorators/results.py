@@ -20,7 +20,7 @@ def raise_if_unfinished(function: Callable[..., object], result: object) -> None
         body.close()
     elif isinstance(body, Awaitable) and hasattr(body, "cancel"):  # a task that has not begun
         body.cancel()
-    advice = "Put @exclusive or @limited directly above the def, below any other decorators"
+    advice = "Put @exclusive or @limited below the decorator that hides the generator or coroutine"
     if body is not result:
         advice = "Remove the decorator, and acquire the lock inside the context manager"
     elif not hasattr(inspect.unwrap(function), "__code__"):

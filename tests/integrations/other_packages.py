@@ -351,8 +351,8 @@ def use_http_and_metrics() -> Iterator[None]:
     with _holding("memory://") as token, MonotonicFence().guard(token):
         instrument()
         REGISTRY.register(Collector())
-        asyncio.run(post(ASGIFencing(make_app(fenced("orders"))), TokenHeader(token)))
-        with httpx.Client(transport=httpx.WSGITransport(WSGIFencing(demo_app))) as client:
+        asyncio.run(post(ASGIFencing(make_app(fenced("orders")), None), TokenHeader(token)))
+        with httpx.Client(transport=httpx.WSGITransport(WSGIFencing(demo_app, None))) as client:
             client.post("http://shop/", auth=TokenHeader(token)).raise_for_status()
         assert b"fencedlock" in generate_latest()
 
