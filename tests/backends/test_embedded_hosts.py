@@ -36,7 +36,8 @@ import os, pathlib, sys, time, fencedlock
 assert os.getpid() == 1
 with fencedlock.connect(sys.argv[1], ttl=200, socket_timeout=50) as client:
     try:
-        print(fencedlock.RLock("x", client=client).acquire(False), end=" ")
+        with fencedlock.RLock("x", client=client).within(0):
+            print(True, end=" ")
     except fencedlock.BackendUnavailableError:
         print("unavailable", end=" ")
 give_up_at = time.monotonic() + 30

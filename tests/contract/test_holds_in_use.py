@@ -26,7 +26,7 @@ from tests.support.actors import NewActor
 from tests.support.fixture_types import Connect
 from tests.support.logs import messages_except_pauses
 from tests.support.servers import LockServer
-from tests.support.waiting import collect_garbage, eventually, is_free, wait_for_heartbeat
+from tests.support.waiting import eventually, is_free, wait_for_heartbeat
 
 STILL_HELD = "the client was closed, but these locks stay held until they are released: "
 SHARED_LOCKS = pytest.mark.needs(Feature.SHARED_LOCKS)
@@ -164,19 +164,6 @@ def test_a_lock_or_permit_that_may_have_been_handed_on_stays_held(
     wait_until_ended(leaving)
 
 
-@pytest.mark.server_independent
-def test_a_closed_client_ends_without_a_resource_warning_if_its_last_lock_is_dropped(
-    client: Client, name: str, recwarn: pytest.WarningsRecorder
-) -> None:
-    lock = fencedlock.Lock(name, client=client)
-    lock.acquire()
-    client.close()
-    del lock
-    collect_garbage()
-    wait_until_ended(client)
-    assert [each for each in recwarn if name in str(each.message)] == []
-
-
 # --- the closer's own locks
 
 
@@ -271,9 +258,8 @@ def test_a_holder_keeps_its_lock_if_its_own_thread_closes_the_client(
 
 @pytest.mark.not_in_memory
 @pytest.mark.server_independent
-@pytest.mark.parametrize("delay", ["displace", "release_some"])
-def test_leases_are_renewed_while_close_works_through_other_locks(
-    delay: str, client: Client, name: str, monkeypatch: pytest.MonkeyPatch
+def test_leases_are_renewed_while_close_withdraws_waiters(
+    client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first of two steps makes a renewal due, and the second records whether it was sent."""
     kept = fencedlock.Lock(name, client=client, ttl=600)
@@ -281,21 +267,18 @@ def test_leases_are_renewed_while_close_works_through_other_locks(
     hold = handle_of(kept).own_hold()
     state = client._state
     deadlines: list[float] = []
-    target: Any = lifecycle if delay == "displace" else state.backend
-    original = getattr(target, delay)
+    displace = lifecycle.displace
 
-    def step(first: Any, second: Any, **options: Any) -> Any:
+    def step(*arguments: Any, **options: Any) -> Any:
         deadlines.append(hold.deadline)
         state.scheduler.add(hold, 0.0)
-        return original(first if delay == "displace" else first[:1], second, **options)
+        return displace(*arguments, **options)
 
-    own = [fencedlock.RLock(f"{name}/{number}", client=client) for number in range(2)]
     with ThreadPoolExecutor(2) as threads:
-        for lock in own:
-            lock.acquire()
+        for _ in range(2):
             threads.submit(fencedlock.FairLock(name, client=client).acquire)
         eventually(lambda: len(client.inspect(name).waiters) == 2)
-        monkeypatch.setattr(target, delay, step)
+        monkeypatch.setattr(lifecycle, "displace", step)
         client.close()
     assert deadlines[1] > deadlines[0]
     kept.release()

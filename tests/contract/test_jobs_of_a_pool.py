@@ -22,7 +22,7 @@ def run(request):
             yield lambda job: pool.submit(job).result(60)
         return
     pool = pytest.importorskip("twisted.python.threadpool").ThreadPool(1, 1)
-    outcomes = queue.SimpleQueue()
+    outcomes = queue.Queue()
 
     def run(job):
         pool.callInThreadWithCallback(lambda *outcome: outcomes.put(outcome), job)

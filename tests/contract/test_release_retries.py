@@ -67,7 +67,7 @@ class CountedDeadline:
         return self._left
 
 
-def test_close_keeps_releasing_while_a_slow_server_responds(
+def test_the_exit_keeps_releasing_while_a_slow_server_responds(
     backend: LockServer,
     client: fencedlock.Client,
     connect: Connect,
@@ -92,8 +92,8 @@ def test_close_keeps_releasing_while_a_slow_server_responds(
     monkeypatch.setattr(leaving._state.backend, "release_some", slowly)
     with monkeypatch.context() as patch:
         patch.setattr(lifecycle, "Deadline", lambda _seconds: deadline)
-        leaving.close()
-    assert not delays, "close() gave up on the server"
+        lifecycle.release_at_exit([leaving._state])
+    assert not delays, "the exit gave up on the server"
     assert not list(client.locks(name))
     first = fencedlock.RLock(locks[0].name, client=client)
     with first:

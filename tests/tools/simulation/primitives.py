@@ -211,6 +211,7 @@ class Owner(owners.Caller):
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
         self.entering = None
+        self.locks = {}
         self.in_progress: dict[str, Claim | Hold] = {}
         self.id = here().number("owner")
         self.holder = f"simulation/{thread.process.name}/{thread.name}"
