@@ -63,7 +63,7 @@ _SERVER_OPTIONS = ("host", "hostaddr", "port", "service")
 _HOST_LISTS = ("host", "hostaddr", "port")
 """The options of libpq that have one value for each host."""
 
-_BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
+BOOLEANS = {"true": True, "1": True, "on": True, "false": False, "0": False, "off": False}
 
 _ALIASES = {
     "valkey": "redis",
@@ -193,7 +193,7 @@ class Address:
 
     def flag(self, name: str, *, default: bool) -> bool:
         """Return the value of a boolean option, or raise ConfigurationError if it is invalid."""
-        value = _BOOLEANS.get(self.options.get(name, str(default)).lower())
+        value = BOOLEANS.get(self.options.get(name, str(default)).lower())
         if value is None:
             raise self.error(f"has an invalid {name}= option: write {name}=true or {name}=false")
         return value

@@ -23,7 +23,7 @@ from fencedlock.errors import ConfigurationError
 NEEDS_PASSWORD = "needs_password"  # noqa: S105
 """The key that marks the settings in a pickle. Stored pickles depend on it."""
 
-_FROM_PICKLE = ("db", "dbname", "durable", *SETTINGS)
+_FROM_PICKLE = ("db", "dbname", *SETTINGS)
 """The URL options that concern the locks, and not the way to the server."""
 
 

@@ -20,11 +20,14 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from fencedlock._backends.progress import Progress
+from fencedlock._backends.redis.confirmation import Promise, ask_confirmed, is_worth_repeating
 from fencedlock._backends.redis.connector import Connector
+from fencedlock._backends.redis.durability import Ask
 from fencedlock._backends.redis.errors import Meaning, meaning_of
 from fencedlock._backends.redis.handshakes import Handshakes
-from fencedlock._backends.redis.scripts import Scripts, lacks_script, pack, with_text
-from fencedlock._backends.redis.wire import SIGNS, LineReply, Wire
+from fencedlock._backends.redis.runs import Run
+from fencedlock._backends.redis.scripts import lacks_script, with_text
+from fencedlock._backends.redis.wire import SIGNS, Wire
 from fencedlock._core.claims import Claim
 from fencedlock._core.failures import record_attempt, record_deadline, timed_out
 from fencedlock._core.retries import MIN_REQUEST_SECONDS, Patience
@@ -43,7 +46,7 @@ from fencedlock._platform.threads import (
     run_in_background,
 )
 from fencedlock._platform.wakeup import Wakeup
-from fencedlock.errors import BackendUnavailableError, FencedLockError
+from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 MAX_CONNECTIONS = 32
 """The maximum number of requests in flight.
@@ -110,6 +113,8 @@ def reply_seconds(wire: Wire, timeout_seconds: float) -> float:
 class ConnectionCallbacks(NamedTuple):
     """The functions that :class:`Connections` calls, in the thread that notices the event."""
 
+    survey: Callable[[Ask], Run]
+    """Examines the server on a connection that is being opened."""
     on_new: Callable[[], object]
     """A connection was opened. It may lead to a different server than the earlier ones."""
     on_failure: Callable[[], object]
@@ -199,11 +204,20 @@ class Connections:
                 return error  # Raising it here would close a healthy connection.
 
         reply, _ = self.execute(
-            packed, timeout_seconds, now_seconds(), exchange=exchange, script_calls=0, urgent=urgent
+            packed, timeout_seconds, now_seconds(), exchange=exchange, urgent=urgent
         )
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
+
+    def ask_if_known(self, packed: bytes, timeout_seconds: float) -> Any:
+        """Like :meth:`ask`, but return None if the command is forbidden or unknown."""
+        try:
+            return self.ask(packed, timeout_seconds)
+        except BackendUnavailableError:
+            raise
+        except BackendError:
+            return None
 
     def take_ready(self, now: float) -> Wire | None:
         """Take a recently used idle connection, for a thread that polls several servers at once.
@@ -253,7 +267,8 @@ class Connections:
         now: float,
         *,
         exchange: Callable[[Wire, bytes], Any] | None = None,
-        script_calls: int = 1,  # noqa: ARG002 - for the subclass
+        promise: Promise | None = None,
+        script_calls: int = 1,
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,
@@ -271,8 +286,8 @@ class Connections:
             now: The current local time.
             exchange: A function that sends the commands on a :class:`Wire` and reads the reply. By
                 default the reply is one line, as in :meth:`Wire.ask_lines`.
-            script_calls: How many replies of one line there are. With ``min_replicas``, replicas
-                must confirm their writes. 0 means a reply of any form, which needs no confirmation.
+            promise: What the replies may promise, if the server has to remember that.
+            script_calls: How many replies of one line there are. It matters only with a promise.
             repack: Encodes the commands again after a wait for a connection. A new connection may
                 lead to a different server, which must receive the raised floors.
             arguments: The arguments of ``repack``.
@@ -289,6 +304,7 @@ class Connections:
         until = now + timeout_seconds
         waited = False
         by_text = False
+        is_confirmed = True
         while True:
             wire: Wire | None = None
             try:
@@ -313,8 +329,13 @@ class Connections:
                 if wire.timeout_seconds != seconds:
                     wire.limit(reply_seconds(wire, seconds))
                 sent += 1
-                if exchange is None:  # This is the fast path of Wire.ask_lines() for one line.
-                    reply: Any = wire.exchange(packed, _LINE_BYTES)
+                if promise is not None and wire.run.has_conditions:
+                    lines, is_confirmed = ask_confirmed(
+                        wire, packed, script_calls, promise, timeout_seconds
+                    )
+                    reply: Any = lines[0] if exchange is None else lines
+                elif exchange is None:  # This is the fast path of Wire.ask_lines() for one line.
+                    reply = wire.exchange(packed, _LINE_BYTES)
                     if not (
                         reply[:1] in SIGNS
                         and reply[-2:] == b"\r\n"
@@ -326,8 +347,11 @@ class Connections:
                 wire.replied(now)
                 if waited and len(self._known) > MAX_CONNECTIONS and not lacks_script(reply):
                     self._close(wire)
-                else:
+                elif is_confirmed or not wire.run.replicas.is_recount_due:
                     self._idle.append(wire)
+                else:  # The next request must look up the master again.
+                    self._end(wire)
+                    self.close_idle()
             except BaseException as error:
                 self._raise_unless_stale(error, wire, sent, timeout_seconds, until, began_at)
                 now = now_seconds()
@@ -336,6 +360,11 @@ class Connections:
                 if self._waiting or self._closed:
                     self.progress.responded()
                     self._wake_waiters_or_close()
+                if not is_confirmed and is_worth_repeating(reply, until, timeout_seconds):
+                    self.progress.responded()
+                    now = now_seconds()
+                    is_confirmed = waited = True
+                    continue
                 if type(reply) is bytes or by_text or not lacks_script(reply):
                     return reply, sent
                 self.progress.responded()
@@ -548,6 +577,8 @@ class Connections:
         began_at = now_seconds()
         try:
             self._connector.open(wire, max(MIN_WAIT_SECONDS, until - began_at))
+            deadline = Deadline(until - now_seconds())
+            wire.run = self._callbacks.survey(partial(self._connector.ask_if_known, wire, deadline))
         except BaseException as error:
             self.drop(wire)
             raise_if_handlers(error)
@@ -576,7 +607,8 @@ class Connections:
 
     def _end(self, wire: Wire) -> None:
         # This may have been the last connection that could reveal a restart of the server.
-        if wire.has_replied or (wire.sock is not None and weakref.ref(wire) in self._kept):
+        was_idle = wire.has_replied or wire.is_spare
+        if was_idle or (wire.sock is not None and weakref.ref(wire) in self._kept):
             self._has_lost_one = True
             self._connector.connection_lost()
         self._close(wire)
@@ -671,99 +703,3 @@ class Connections:
         with suppress(IndexError):
             while True:
                 self._end(self._idle.pop())
-
-
-WAIT_FRACTION = 0.25
-"""The fraction of a request's timeout for which the server waits for its replicas."""
-
-_PROMISES = (b":", b"+granted ", b"+renewed ", b"+done", b"+raised")
-"""The prefixes of the replies that grant or extend a lease, or that raise a floor."""
-
-
-class ConfirmedConnections(Connections):
-    """A pool that sends ``WAIT`` after each script, to learn how many replicas have its writes.
-
-    If a reply promises something that must survive a failover, and too few replicas have confirmed
-    it, BackendUnavailableError is raised instead.
-
-    ``WAIT`` only covers what the master wrote up to the last write of the same connection. A script
-    must therefore write before every such reply, even if it finds that an earlier copy of the
-    request has done the work. That copy may have come through another connection.
-    """
-
-    def __init__(
-        self,
-        connector: Connector,
-        callbacks: ConnectionCallbacks,
-        handshake_seconds: float,
-        min_replicas: int,
-        scripts: Scripts,
-    ) -> None:
-        super().__init__(connector, callbacks, handshake_seconds)
-        self._min_replicas = min_replicas
-        self._unconfirmed = (
-            scripts.release.head.encode(),
-            scripts.withdraw.head.encode(),
-            scripts.force_release.head.encode(),
-            scripts.shared.release.head.encode(),
-            scripts.shared.withdraw.head.encode(),
-            scripts.shared.force_release.head.encode(),
-        )
-        """The prefixes of the calls that need no confirmation, as they return no lease."""
-        self._closing = (scripts.leave.head.encode(), scripts.shared.leave.head.encode())
-        """The prefixes of a release that keeps the lock closed for a successor."""
-
-    def execute(
-        self,
-        packed: bytes,
-        timeout_seconds: float,
-        now: float,
-        *,
-        exchange: Callable[[Wire, bytes], Any] | None = None,
-        script_calls: int = 1,
-        repack: Callable[..., bytes] | None = None,
-        arguments: tuple[Any, ...] = (),
-        urgent: bool = False,
-        claim: Claim | None = None,
-    ) -> tuple[Any, int]:
-        execute = partial(super().execute, arguments=arguments, urgent=urgent, claim=claim)
-        keeps_closed = True in [head in packed for head in self._closing]
-        if not script_calls or (packed.startswith(self._unconfirmed) and not keeps_closed):
-            return execute(packed, timeout_seconds, now, exchange=exchange, repack=repack)
-        wait_ms = max(1, int(1000 * WAIT_FRACTION * timeout_seconds))
-        wait = pack("WAIT", str(self._min_replicas), str(wait_ms))
-
-        def pack_again(*arguments: Any) -> bytes:
-            assert repack is not None
-            return repack(*arguments) + wait
-
-        (*lines, confirmed), sent = execute(
-            packed + wait,
-            timeout_seconds,
-            now,
-            exchange=partial(Wire.ask_lines, count=script_calls + 1),
-            repack=None if repack is None else pack_again,
-        )
-        # Without a promise, even an error of WAIT is ignored. It would hide the script's own error.
-        if _any_starts_with(lines, (*_PROMISES, b"+released") if keeps_closed else _PROMISES):
-            self._raise_unless_confirmed(confirmed, now)
-        return (lines[0] if exchange is None else lines), sent
-
-    def _raise_unless_confirmed(self, confirmed: LineReply, asked_at: float) -> None:
-        """Raise BackendError unless this reply to ``WAIT`` names enough replicas."""
-        if isinstance(confirmed, Exception):
-            raise self.refusal(confirmed) from confirmed
-        replicas = int(confirmed[1:])
-        if replicas < self._min_replicas:
-            error = BackendUnavailableError(
-                f"only {replicas} of the {self._min_replicas} replicas that min_replicas requires "
-                f"confirmed the write to {self._connector.where}: check that the replicas are "
-                "connected"
-            )
-            record_attempt(error, sent=True, asked_at=asked_at)
-            raise error
-
-
-def _any_starts_with(lines: list[LineReply], prefixes: tuple[bytes, ...]) -> bool:
-    # Interrupts: propagate. This must not be a generator.
-    return bool([line for line in lines if isinstance(line, bytes) and line.startswith(prefixes)])

@@ -107,6 +107,9 @@ class Connector:
         password: What replaces the client's password.
     """
 
+    recount_seconds: float = 1.2
+    """How long it may take until the address leads to a promoted replica. See ``replicas.py``."""
+
     def __init__(
         self, client: object, contact: Contact | None = None, password: Password | None = None
     ) -> None:
@@ -198,14 +201,14 @@ class Connector:
         A node would serve the locks of its own slots, and refuse the others some day. ``HELLO``
         needs no permission. A server that refuses it is given the benefit of the doubt.
         """
-        raise_unless_standalone(self._ask_if_known(wire, pack("HELLO", "2"), deadline), self.where)
+        raise_unless_standalone(self.ask_if_known(wire, deadline, pack("HELLO", "2")), self.where)
 
     def _check_time(self, wire: Wire, deadline: Deadline) -> None:
         """Raise BackendMisconfiguredError if the reply to ``TIME`` reveals an unsafe proxy.
 
         A refusal is harmless: tokens then depend only on the time that the scripts read.
         """
-        reply = self._ask_if_known(wire, pack("TIME"), deadline)
+        reply = self.ask_if_known(wire, deadline, pack("TIME"))
         if reply is not None:
             read_time_us(reply, self.where)
         self._has_checked_time = True
@@ -214,17 +217,22 @@ class Connector:
         """Check the next connection again, because a proxy may have been put in between."""
         self._has_checked_time = False
 
-    def _ask_if_known(self, wire: Wire, packed: bytes, deadline: Deadline) -> object:
+    def ask_if_known(self, wire: Wire, deadline: Deadline, packed: bytes) -> object:
         """Return the reply to a command on a new connection, or None if the command is refused."""
-        with suppress(self.exceptions.ResponseError):
+        for _ in range(2):  # A proxy may hang up on an unknown command. A fault rarely does twice.
             try:
                 wire.limit(socket_timeout_for(deadline))
                 return wire.ask(packed)
-            except self.exceptions.ConnectionError:  # A proxy may hang up on an unknown command.
+            except self.exceptions.ResponseError as error:
+                if meaning_of(error).meaning is Meaning.TRANSIENT:
+                    raise
+                return None
+            except self.exceptions.ConnectionError:
                 wire.close()
                 wire.open(socket_timeout_for(deadline))
                 wire.limit(socket_timeout_for(deadline))
-                wire.ask(pack("PING"))
+                with suppress(self.exceptions.ResponseError):
+                    wire.ask(pack("PING"))
         return None
 
     def _may_be_redis(self) -> bool:

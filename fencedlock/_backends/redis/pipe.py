@@ -70,8 +70,8 @@ class Request:
     may lead to a different server, which must receive the raised floors. The reply and the number
     of sends go to ``on_reply``, or else become the result of :attr:`future`.
 
-    :meth:`deliver` clears ``on_reply``, and the :class:`Pipe` changes ``sent`` and ``with_text``.
-    Both run in the thread that may use the pipe, so there is no mutex.
+    :meth:`deliver` clears ``on_reply``, and the :class:`Pipe` changes ``sent``, ``wire`` and
+    ``with_text``. Both run in the thread that may use the pipe, so there is no mutex.
     """
 
     __slots__ = (
@@ -82,6 +82,7 @@ class Request:
         "make",
         "on_reply",
         "sent",
+        "wire",
         "with_text",
     )
 
@@ -103,6 +104,8 @@ class Request:
         self.closes_if_silent: bool = closes_if_silent
         """True if a timeout also closes a silent connection, so that a retry gets a new one."""
         self.sent: int = 0
+        self.wire: Wire
+        """The connection on which the command was last sent. It exists once ``sent`` is not 0."""
         self.with_text: bool = False
         """True if the server has not loaded the script, so that the script's text must be sent."""
 
@@ -226,6 +229,11 @@ class Pipe:
         """True while any request has no reply."""
         return bool(self._in_flight or self._backlog)
 
+    def reconnect(self) -> None:
+        """Replace the connection soon, and repeat the requests that have no reply by then."""
+        error = ConnectionAbortedError("the connection was closed to look up the master again")
+        self._loop.call_soon(self._cut, self._wire, error)
+
     def close(self, *, in_loop: bool = True) -> None:
         """Send the buffered requests, close the connection, and fail those that have no reply."""
         self._closed = True
@@ -276,6 +284,7 @@ class Pipe:
             with self._mutex:  # Interrupts: no call. Both queues must have the same order.
                 assert self._wire is not None
                 request.sent += 1
+                request.wire = self._wire
                 self._unsent += packed
                 self._in_flight.append(request)
             is_alone = len(self._in_flight) == 1

@@ -393,21 +393,14 @@ class Sentinels:
                 self._read_messages(client)
             except Exception as error:
                 logger.debug("can't subscribe to a sentinel: %s", error)
-                seconds = REFUSED_SECONDS if self.is_refusal(error) else PAUSE_SECONDS
+                seconds = REFUSED_SECONDS if self._is_refusal(error) else PAUSE_SECONDS
                 pause = Deadline(seconds)
                 while pause.left() and not self._closed:
                     sleep(PAUSE_SECONDS)
 
-    def is_refusal(self, error: Exception) -> bool:
+    def _is_refusal(self, error: Exception) -> bool:
         """Return True if a sentinel's ACL has denied a command or a channel."""
         return isinstance(error, import_module(self._package).exceptions.NoPermissionError)
-
-    @staticmethod
-    def try_subscribing(client: RedisClient) -> None:
-        """Raise the client's error if this sentinel refuses the subscription to its events."""
-        with closing(client.pubsub()) as channel:
-            channel.subscribe(*_EVENTS)
-            channel.get_message(timeout=REQUEST_SECONDS)
 
     def _read_messages(self, client: RedisClient) -> None:
         with closing(client.pubsub()) as channel:
@@ -427,6 +420,9 @@ class SentinelConnector(Connector):
 
     While the sentinels replace a healthy master, a new connection waits for the new master.
     """
+
+    recount_seconds: float = 2.4
+    """A sentinel sees the promotion within a second, and then tells the other sentinels."""
 
     def __init__(
         self, client: RedisClient, contact: Contact | None = None, password: Password | None = None

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from fencedlock._backends.redis.redis_py import ClientConnection, error_parser_of, socket_of
+from fencedlock._backends.redis.runs import Run
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
 from fencedlock._platform.sockets import (
@@ -145,6 +146,7 @@ class Wire:
         "generation",
         "has_replied",
         "is_spare",
+        "run",
         "sock",
         "timeout_seconds",
         "used_at",
@@ -154,6 +156,8 @@ class Wire:
         self._connection = connection
         self.generation: int = generation
         """How often the master had changed when the connection was created."""
+        self.run: Run
+        """The run of the server that it leads to. :class:`Connections` sets it when it is open."""
         self.sock: Any = None
         """The socket, which may be one of TLS, gevent or eventlet. None until :meth:`open`."""
         self._poll: Poll | None = None

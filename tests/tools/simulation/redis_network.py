@@ -224,7 +224,7 @@ class Connections:
         self.on_switch = callbacks.on_switch
 
     def ask(self, packed: bytes, timeout_seconds: float) -> Any:
-        reply, _ = self.execute(packed, timeout_seconds, now_seconds(), script_calls=0)
+        reply, _ = self.execute(packed, timeout_seconds, now_seconds())
         if isinstance(reply, Exception):
             raise self.refusal(reply) from reply
         return reply
@@ -236,7 +236,8 @@ class Connections:
         now: float,
         *,
         exchange: Any = None,
-        script_calls: int = 1,  # noqa: ARG002 - there are no replicas
+        promise: object = None,  # noqa: ARG002 - there are no replicas
+        script_calls: int = 1,  # noqa: ARG002
         repack: Callable[..., bytes] | None = None,
         arguments: tuple[Any, ...] = (),
         urgent: bool = False,  # noqa: ARG002 - the simulated pool is never full

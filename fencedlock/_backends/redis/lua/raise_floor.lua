@@ -15,7 +15,7 @@ local stored_format = call('HGET', lock, 'format')
 local needed_us = tonumber(ARGV[1]) + 1 - now_us
 local was = read_lock()
 if needed_us > 0 then
-  -- Write even if an earlier copy of this request has done the work: see ConfirmedConnections.
+  -- Write even if an earlier copy of this request has done the work: see confirmation.py.
   local ahead_us = math.max(needed_us, was.ahead_us)
   call('HSET', lock, 'ahead', string.format('%.0f', ahead_us), 'more', 'a')
   local highest = math.max(was.issued, now_us + ahead_us)

@@ -1,0 +1,55 @@
+"""What a client knows of one run of a server, from its start to its end."""
+
+from __future__ import annotations
+
+from fencedlock._backends.redis.replicas import Replicas
+from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendMisconfiguredError
+
+GRANTS = (b":", b"+granted ")
+"""The prefixes of the replies that grant a lock."""
+
+WITHHELD = b"+withheld"
+"""Replaces the reply to a grant that must not be used yet. A local time for the next poll follows.
+
+The claim stays the owner on the server, so its rivals wait, and a poll gets the same grant again.
+"""
+
+
+class Run:
+    """The conditions under which a grant of this run counts.
+
+    Each connection refers to the run that it leads to. During a failover, a client has connections
+    to two masters, and what it learns about one of them says nothing about the other.
+
+    :class:`Durability` sets the fields, in any thread and without a mutex.
+    """
+
+    def __init__(self, run_id: str, replicas: Replicas, *, follows_another: bool = False) -> None:
+        self.id: str = run_id
+        """The server's ``run_id``, or empty if it is not known."""
+        self.replicas: Replicas = replicas
+        self.follows_another: bool = follows_another
+        """True if this client has seen an earlier run."""
+        self.paused_until: float = 0.0
+        """The local time by which the holders from before a restart have stopped, or 0."""
+        self.fault: str = ""
+        """Why no grant counts, or empty."""
+        self.pins_holds: bool = False
+        """True if the server evicts the keys that have a TTL. See lua/pinned.lua."""
+
+    @property
+    def has_conditions(self) -> bool:
+        """False if a grant counts as soon as the server has made it."""
+        is_paused = self.paused_until and now_seconds() < self.paused_until
+        return bool(self.replicas.needed or is_paused or self.fault)
+
+    def screen(self, reply: bytes | Exception, *, is_confirmed: bool) -> bytes | Exception:
+        """Return the reply of acquire.lua, or what replaces a grant that does not count."""
+        if not (isinstance(reply, bytes) and reply.startswith(GRANTS)):
+            return reply
+        if self.fault:
+            return BackendMisconfiguredError(self.fault)
+        if is_confirmed and now_seconds() >= self.paused_until:
+            return reply
+        return b"%b %f\r\n" % (WITHHELD, self.paused_until)
