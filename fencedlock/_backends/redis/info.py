@@ -7,7 +7,8 @@ import re
 SILENT_SECONDS = 10
 """How long a replica may fail to acknowledge before it no longer counts."""
 
-_ONLINE_REPLICA = re.compile(r"ip=.*,state=online,offset=(\d+),lag=(\d+)")
+_ONLINE_REPLICA = re.compile(r"ip=.*,state=online,offset=(\d+),lag=(-?\d+)")
+"""The lag is the difference of two clocks. Right after an acknowledgement, it can be negative."""
 
 
 class Info(dict[str, str]):

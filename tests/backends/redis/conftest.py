@@ -1,4 +1,4 @@
-"""The ``tls`` fixture: a Redis server that accepts TLS connections."""
+"""The fixtures that several tests of Redis share."""
 
 from __future__ import annotations
 
@@ -9,7 +9,22 @@ from typing import Any
 import pytest
 import trustme
 
+from tests.support.actors import Actor
 from tests.support.servers import RedisServer, free_port
+
+
+@pytest.fixture(params=["thread", "task"])
+def actor_of(request, connect):
+    """Makes threads or tasks, each with a client of its own."""
+    actors = []
+
+    def make(target, **settings):
+        actors.append(Actor(request.param, connect(target, **settings)))
+        return actors[-1]
+
+    yield make
+    for actor in actors:
+        actor.close()
 
 
 @pytest.fixture

@@ -55,12 +55,8 @@ class ReplicatedTarget(Target):
     nemeses: tuple[Nemesis, ...] = (
         *(each for each in NEMESES if each.name not in {"restart-server", *OF_NETWORKS}),
         Nemesis("restart-replica", restart_replica, (0, 0.5)),
-        # The promoted replica may be missing the latest grants. The holders believe that they still
-        # have those locks until their leases expire or a renewal detects the loss.
-        Nemesis("kill-master", kill_master, (0.5, 1), breaks_exclusion=True, aftermath_leases=1),
-        Nemesis(
-            "freeze-master", freeze_master, (0.5, 1), breaks_exclusion=True, aftermath_leases=1
-        ),
+        Nemesis("kill-master", kill_master, (0.5, 1)),
+        Nemesis("freeze-master", freeze_master, (0.5, 1)),
     )
 
     @abstractmethod

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -76,14 +75,14 @@ def _ready_service(run: Run) -> SentinelService:
 class SentinelTarget(ReplicatedTarget):
     """A Sentinel deployment, in which one master stores all locks.
 
-    With ``confirmed=True``, both replicas must confirm each grant, so a failover must not break
-    mutual exclusion. No lock is granted until the old master has become a replica, which takes the
-    sentinels about ten seconds. Without a rest, one such outage would follow the other.
+    With ``confirmed=True``, both replicas must confirm each grant. After a failover, no lock is
+    then granted until the old master has become a replica, which takes the sentinels about ten
+    seconds. Without a rest, one such outage would follow the other.
     """
 
     nemeses = (
         *ReplicatedTarget.nemeses,
-        Nemesis("fail-over", fail_over, (0, 0.5), breaks_exclusion=True, aftermath_leases=1),
+        Nemesis("fail-over", fail_over, (0, 0.5)),
     )
     planned_work = (
         planned.operation("switchover", switch_over),
@@ -99,10 +98,6 @@ class SentinelTarget(ReplicatedTarget):
         self._sentinel_settings: dict[str, int] = {}
         if confirmed:
             self.rest_factor = 3.0
-            self.nemeses = tuple(
-                replace(nemesis, breaks_exclusion=False, aftermath_leases=0)
-                for nemesis in self.nemeses
-            )
         self.members = servers_in(folder, 3, Server)
 
     def use_production_timing(self) -> None:
