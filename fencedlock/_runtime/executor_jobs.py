@@ -26,7 +26,7 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.log import logger
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.loss import report_owner_ended
-from fencedlock._runtime.owners import JobsOwner, TaskOwner, running_loop
+from fencedlock._runtime.owners import JobsOwner, TaskOwner, running_loop, running_task
 from fencedlock._runtime.releasing import begin_release, release_in_background, release_lost
 from fencedlock._runtime.task_holds import add_hold, expect_holds, holds_of_context
 
@@ -51,7 +51,8 @@ class Job:
 
     def __init__(self, call: Callable[[], Any], holds: list[Hold], executor: Executor) -> None:
         self._call = call
-        self._holds = holds
+        self._holds = {hold: hold.acquirer for hold in holds}
+        self._task = running_task()
         self._executor = executor
         self._progress: Future[Any] = Future()
         self.future: Future[Any] = self._progress
@@ -77,8 +78,25 @@ class Job:
         return partial, (self._call,)  # Another process or interpreter gets only the user's call.
 
     def is_abandoned(self) -> bool:
-        """Return True if the job has begun, and its await was cancelled. The loop calls this."""
-        return self.waiter.cancelled() and not self.future.cancel()
+        """Return True if the job may still run, and its await was cancelled."""
+        if self.waiter.cancelled():
+            return not self.future.cancel()
+        # asgiref cancels the await only at the next step of the cancelled task.
+        task = self._task
+        return task not in (None, running_task()) and not task.done() and task.cancelling() > 0
+
+    def is_of_later_worker(self, hold: Hold) -> bool:
+        """Return True if the caller was handed the hold, and the job belongs to a later worker.
+
+        A task may acquire a lock or permit for each worker that it starts. A worker then inherits
+        the holds of all earlier workers too, and one slow job must not keep them all.
+        """
+        acquirer = self._holds[hold]
+        if acquirer is None or hold.is_in_statement:
+            return False
+        ours = set(holds_of_context())
+        later = [each for each, by in self._holds.items() if by is acquirer and each not in ours]
+        return hold in ours and any(each.is_active() for each in later)
 
     def waits_for(self, claim: Claim) -> None:
         """Record that the job's own thread begins to wait for a lock."""
@@ -104,6 +122,13 @@ def watch_jobs(hold: Hold) -> None:
     if hold.claim.loop is None:  # It is a blocking lock, whose acquire() expects no task.
         expect_holds()
     add_hold(hold)
+
+
+def watch_jobs_here_too(hold: Hold) -> None:
+    """Like :func:`watch_jobs`, for a hold that another task may have acquired."""
+    if running_task() is not None and hold not in holds_of_context():
+        expect_holds()
+        watch_jobs(hold)
 
 
 class _Wrapper(partial[Any]):
@@ -143,7 +168,8 @@ def claim_waits(claim: Claim) -> None:
 def abandoned_jobs(hold: Hold) -> list[Job]:
     """Return the abandoned jobs that run inside the hold."""
     jobs: list[Job] = list(hold.jobs.values()) if hold.jobs else []
-    return [job for job in jobs if job.is_abandoned() and job.needs(hold)]
+    abandoned = [job for job in jobs if job.is_abandoned() and job.needs(hold)]
+    return [job for job in abandoned if not job.is_of_later_worker(hold)]
 
 
 def release_after_jobs(state: ClientState, hold: Hold, keep_seconds: float) -> bool:

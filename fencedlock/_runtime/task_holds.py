@@ -58,7 +58,13 @@ def add_hold(hold: Hold, acquired: Acquired | None = None) -> None:
 
 def holds_of_context() -> list[Hold]:
     """Return the active holds inside which the calling code runs."""
-    return list({hold: None for acquired in _calls() for hold in _active(acquired)})
+    return [hold for hold in ages_of_holds() if hold.is_active()]
+
+
+def ages_of_holds() -> dict[Hold, int]:
+    """Return the holds of the calling context, even lost ones. The latest call has the age 0."""
+    calls = enumerate(_calls())
+    return {hold: age for age, acquired in calls for each in acquired if (hold := each())}
 
 
 def _calls() -> Iterator[Acquired]:

@@ -161,6 +161,80 @@ def test_each_way_to_start_a_job_is_seen(start, runner, client, name, work):
     assert_held_until_the_end(client, name, work)
 
 
+@on_one_server
+def test_a_child_task_that_has_not_seen_its_cancellation_yet_counts(runner, client, name, work):
+    async def main():
+        async with make("Lock", name, client):
+            child = asyncio.create_task(through_asgiref(work))
+            await work.begun()
+            child.cancel()
+
+    runner.run(main())
+    assert_held_until_the_end(client, name, work)
+
+
+@on_one_server
+def test_a_downgrade_under_wait_for_counts_too(runner, client, name, work):
+    async def main():
+        lock = fencedlock.asyncio.RWLock(name, client=client)
+        async with lock.write:
+            await asyncio.wait_for(lock.downgrade(), 60)
+            await work.abandon()
+
+    runner.run(main())
+    assert_held_until_the_end(client, name, work)
+
+
+@on_one_server
+@pytest.mark.parametrize("decorator", [fencedlock.exclusive, partial(fencedlock.limited, value=2)])
+def test_a_generator_may_run_each_step_in_another_task(decorator, runner, client, name, work):
+    @decorator(name, client=client)
+    async def steps():
+        yield
+        yield await asyncio.to_thread(work)
+
+    async def main():
+        stream = steps()
+        await asyncio.ensure_future(anext(stream))
+        await work.abandon(lambda _work: anext(stream))
+
+    runner.run(main())
+    assert_held_until_the_end(client, name, work)
+
+
+@on_one_server
+@pytest.mark.parametrize("role", ["Semaphore", "Lock"])
+@pytest.mark.parametrize("slow", [0, 1, 2])
+def test_a_worker_keeps_only_the_hold_that_was_acquired_for_it(
+    role, slow, runner, client, name, work
+):
+    semaphore = fencedlock.asyncio.Semaphore(name, 3, client=client)
+    locks = [semaphore if role == "Semaphore" else make(role, f"{name}/{n}", client) for n in "012"]
+    turns = [asyncio.Event() for _ in locks]
+    holds = []
+
+    async def worker(number):
+        if number == slow:
+            await work.abandon()
+        await turns[number].wait()
+        await locks[number].release()
+
+    async def main():
+        workers = []
+        for number, lock in enumerate(locks):
+            await lock.acquire()
+            holds.append(task_holds.holds_of_context()[0])
+            workers.append(asyncio.create_task(worker(number)))
+        await work.begun()
+        for number in (2, 1, 0):
+            turns[number].set()
+            await workers[number]
+
+    runner.run(main())
+    assert client._state.active_holds() == [holds[slow]]
+    assert_held_until_the_end(client, locks[slow].name, work)
+
+
 def wait_for_file(begun, end):
     begun.touch()
     eventually(end.exists)
@@ -382,6 +456,20 @@ def test_background_work_keeps_nothing(runner, client, name, work):
         await background
 
     runner.run(main())
+
+
+@on_one_server
+def test_background_work_of_a_cancelled_holder_keeps_nothing(runner, client, name, work):
+    async def hold():
+        async with make("Lock", name, client):
+            in_default_executor(work)
+            await asyncio.Event().wait()
+
+    async def main():
+        await work.abandon(lambda _work: hold())
+
+    runner.run(main())
+    eventually(lambda: is_free(client, name))
 
 
 @on_one_server
