@@ -110,7 +110,7 @@ class Worker:
         return any(self.living(name).locked for name in self._locks_of_group(group))
 
     def living(self, name: str) -> LockInfo:
-        """Return the state of a lock, after ending the holds of dead processes on this host."""
+        """Return the state of a lock, after ending the holds of dead processes on embedded://."""
         state = state_of(self.client)
         take_over(state, state.backend.bind_lock(name))
         return self.client.inspect(name)
