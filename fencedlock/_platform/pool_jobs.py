@@ -20,6 +20,8 @@ def running_job() -> FrameType | None:
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - documented in spite of its underscore
     while frame is not None and frame.f_globals.get("__name__") not in _POOLS:
         frame = frame.f_back
+    if frame is not None and frame.f_code.co_name == "initialize":  # Python 3.14 and newer
+        return frame.f_back
     return frame
 
 
