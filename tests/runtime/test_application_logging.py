@@ -378,7 +378,7 @@ def test_every_module_uses_the_logger_with_the_queue() -> None:
         for path in (ROOT / "fencedlock").rglob("*.py")
         if path.parent.name != "_cli" and pattern.search(path.read_text(encoding="utf-8"))
     }
-    assert users == {"_platform/log.py", "_decorators/results.py"}  # The latter runs in the caller.
+    assert users == {"_platform/log.py"}
 
 
 # --- errors in service threads
