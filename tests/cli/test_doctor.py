@@ -64,17 +64,16 @@ def test_unsafe_settings_and_missing_permissions_are_reported(
     own: RedisServer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with own.client() as raw:
-        raw.config_set("maxmemory-policy", "allkeys-lru")
         raw.config_set("appendonly", "yes")
         raw.execute_command(
             *("ACL", "SETUSER", "deaf", "reset", "on", ">x", "~*", "+@all", "resetchannels")
         )
-        url = f"redis://deaf:x@127.0.0.1:{own.port}/0"
+        url = f"redis://deaf:x@127.0.0.1:{own.port}/0?durable=false"
         assert main(["doctor", "--url", url, "--json"]) == 1
         told = json.loads(capsys.readouterr().out)
         assert "x@" not in told["server"]
         texts = [found["text"] for found in told["findings"] if found["severity"] == "warning"]
-        assert any("set maxmemory-policy to noeviction" in text for text in texts), told
+        assert any("remove durable=false" in text for text in texts), told
         assert any("does not allow this client to subscribe" in text for text in texts), told
 
         raw.execute_command("ACL", "SETUSER", "deaf", "-evalsha", "-eval")

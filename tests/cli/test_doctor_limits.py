@@ -14,11 +14,12 @@ from fencedlock._backends.etcd.rpc.messages import messages
 from fencedlock._backends.etcd.rpc.methods import PUT, STATUS
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._cli.main import main
-from tests.backends.redis.redis_helpers import nodes_of, without
+from tests.backends.redis.redis_helpers import nodes_of, user, without
 from tests.backends.redis.test_acl_permissions import documented
 from tests.support.etcd_servers import EtcdServer, any_etcd
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import any_postgresql
+from tests.support.servers import wait_for_replicas
 
 OwnServer = Callable[..., Any]
 
@@ -61,10 +62,10 @@ def doctor(capsys: pytest.CaptureFixture[str]) -> Doctor:
 @pytest.mark.parametrize(
     ("kind", "rules", "skipped"),
     [
-        ("valkey", "", ["version", "may evict", "free memory", "after a restart", "has replicas"]),
-        ("redis6", "", ["may evict"]),
-        ("quorum", "+info", ["after a crash"]),
-        pytest.param("sentinel", "+role", ["has replicas"], marks=pytest.mark.slow),
+        ("valkey", "", ["after a crash"]),
+        ("redis6", "", ["after a crash"]),
+        ("quorum", "", ["after a crash"]),
+        pytest.param("sentinel", "+role", ["after a crash"], marks=pytest.mark.slow),
         pytest.param(
             "cluster", "+cluster|slots +asking", ["migrated", "outlast"], marks=pytest.mark.slow
         ),
@@ -74,6 +75,8 @@ def test_the_documented_acl_is_enough(
     kind: str, rules: str, skipped: list[str], own_server: OwnServer, doctor: Doctor
 ) -> None:
     server = own_server(kind, appendonly="yes")
+    if kind == "sentinel":
+        wait_for_replicas(server, 2)
     for node in nodes_of(server):
         with node.node_client() as raw:
             raw.execute_command("ACL", "SETUSER", "locker", *documented(), *rules.split())
@@ -94,7 +97,9 @@ def test_a_check_that_needs_a_renamed_command_is_skipped(
         with closing(server.proxy()) as proxy:
             proxy.rule = lambda request: b"-ERR unknown\r\n" if b"\nINFO\r" in request else None
             report = doctor(proxy.url)
-    report.assert_locks_work()
+    assert HAND_OFF in report.ok + report.warning
+    assert not report.error
+    assert ("is unprotected" in report.warning) == (command == "INFO")
     assert command in report.skipped
 
 
@@ -111,16 +116,21 @@ def test_a_sentinel_that_refuses_a_check_is_not_called_unavailable(
     assert "outlast a failover" in report.ok
 
 
-def test_a_planned_failover_that_the_client_would_not_hear_is_reported(
-    own_server: OwnServer, doctor: Doctor
+@pytest.mark.parametrize(
+    ("rules", "query", "advice"),
+    [
+        ("", "", None),
+        ("-wait", "", "allow the WAIT command"),
+        ("", "?min_replicas=1", "remove min_replicas, or set it to 2"),
+    ],
+)
+def test_replicas_for_which_grants_do_not_wait_are_reported(
+    rules: str, query: str, advice: str | None, own_server: OwnServer, doctor: Doctor
 ) -> None:
-    service = own_server("sentinel").service
-    one_address = f"redis+sentinel://127.0.0.1:{service.sentinels[0].port}/{service.name}/0"
-    assert "list each sentinel in the URL, which has 1 of 3" in doctor(one_address).warning
-    rules = "+sentinel|master +sentinel|get-master-addr-by-name"
-    warning = doctor(service.url_for_new_user(rules)).warning
-    assert warning.count("may not subscribe") == warning.count("pause the writes") == 3
-    assert "planned failover" not in doctor(service.url).warning
+    server = own_server("sentinel", repl_diskless_sync="no")
+    wait_for_replicas(server, 2)
+    warning = doctor(user(server, *rules.split()) + query).warning
+    assert advice in warning if advice else "is unprotected" not in warning
 
 
 @pytest.mark.slow

@@ -64,11 +64,11 @@ from fencedlock._backends.redis.scripts import SharedLockScripts
 semaphore = fencedlock.Semaphore(sys.argv[2], 2, client=fencedlock.connect(sys.argv[1]))
 make, is_making, parent = SharedLockScripts.__init__, threading.Event(), os.getpid()
 
-def make_slowly(*arguments):
+def make_slowly(*arguments, **options):
     if os.getpid() == parent:
         is_making.set()
         threading.Event().wait()
-    make(*arguments)
+    make(*arguments, **options)
 
 SharedLockScripts.__init__ = make_slowly
 threading.Thread(target=semaphore.acquire, daemon=True).start()

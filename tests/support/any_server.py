@@ -135,6 +135,9 @@ def restart_empty(server: LockServer) -> None:
         shutil.rmtree(server.folder / "data")
     elif isinstance(server, PostgreSQLLockServer | PgBouncerServer):
         server.erase()
+    elif isinstance(server, RedisServer):
+        shutil.rmtree(server.folder / "appendonlydir", ignore_errors=True)
+        (server.folder / "appendonly.aof").unlink(missing_ok=True)
     server.start()
 
 

@@ -9,7 +9,7 @@ import redis
 
 import fencedlock
 from fencedlock._backends.redis import backend, durability
-from tests.backends.redis.redis_helpers import KEY, nodes_of, user
+from tests.backends.redis.redis_helpers import KEY, nodes_of
 from tests.support.actors import CONFLICTING_ROLE
 from tests.support.servers import REDIS_KINDS
 from tests.support.waiting import eventually
@@ -121,9 +121,3 @@ def test_a_later_change_of_the_policy_stops_grants_but_not_holders(cache, actor_
     eventually(lambda: not actor.client.inspect("x").locked)
     actor.do(held.renew)
     actor.do(held.release)
-
-
-def test_a_user_without_persist_keeps_working_and_is_told(cache, connect, caplog):
-    with fencedlock.RLock("x", client=connect(user(cache, "-persist"))):
-        eventually(lambda: "is unprotected, so eviction" in caplog.text)
-    assert "allow the PERSIST command" in caplog.text

@@ -17,6 +17,8 @@ from tests.support.servers import REDIS_KINDS, RedisServer
 
 NewRedis = Callable[..., RedisServer]
 
+CACHE = {"maxmemory": "1gb", "maxmemory_policy": "volatile-lru"}
+
 
 def doctor_warnings(client: fencedlock.Client) -> str:
     return "\n".join(text for severity, text in examine(client) if severity != "ok")
@@ -27,12 +29,12 @@ def doctor_warnings(client: fencedlock.Client) -> str:
 def test_without_config_the_settings_are_read_from_info(
     server_kind: str, hidden: str, own_server: NewRedis, connect: Connect
 ) -> None:
-    server = own_server(server_kind, maxmemory_policy="volatile-lru")
-    url = without("CONFIG", server).url if hidden == "renamed" else user(server, "-config")
-    client = connect(url)
-    for text in (doctor_warnings(client), "\n".join(client._state.backend.check_settings(20))):
-        assert text.count("(it is volatile-lru)") == 1
-        assert "could not check" not in text
+    server = own_server(server_kind, **CACHE)
+    client = connect(
+        without("CONFIG", server).url if hidden == "renamed" else user(server, "-config")
+    )
+    assert client._state.backend.check_settings(20) == []
+    assert "could not check" not in doctor_warnings(client)
     assert doctor_warnings(client).count("set appendonly to yes") == 1
 
 
@@ -42,19 +44,19 @@ def test_only_the_doctor_warns_of_a_missing_append_only_file(client: fencedlock.
 
 
 def test_a_warning_on_stderr_names_the_library_and_the_server(own_server: NewRedis) -> None:
-    server = own_server(maxmemory_policy="volatile-ttl")
+    server = own_server(**CACHE)
     program = (
         "import sys, fencedlock\n"
         "with fencedlock.RLock('x', client=fencedlock.connect(sys.argv[1])): input()"
     )
-    command = [sys.executable, "-c", program, user(server, "-config")]
+    command = [sys.executable, "-c", program, user(server, "-persist")]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:
         assert process.stderr is not None
         line = process.stderr.readline()
         process.communicate("\n")
     assert line.startswith(
-        f"fencedlock has found that the lock server at 127.0.0.1:{server.port}/0 may evict"
+        f"fencedlock has found that the lock server at 127.0.0.1:{server.port}/0 is unprotected"
     )
     assert "secret" not in line
 
@@ -70,15 +72,12 @@ SAFE = {"appendonly": "yes", "appendfsync": "always"}
         ({"appendonly": "yes"}, "", ["to always (it is everysec)"]),
         (SAFE | {"appendfsync": "no"}, "", ["to always (it is no)"]),
         (SAFE | {"no_appendfsync_on_rewrite": "yes"}, "", ["no-appendfsync-on-rewrite to no"]),
-        (SAFE | {"maxmemory_policy": "volatile-random"}, "", ["(it is volatile-random)"]),
+        (SAFE | CACHE, "", []),
+        (SAFE | CACHE, "-persist", ["allow the PERSIST command"]),
         (SAFE, "-publish", ["waiters poll"]),
         (SAFE, "-config", ["make sure that appendfsync is always"]),
-        (SAFE, "-info", ["version", "free memory", "has replicas (INFO"]),
-        (
-            SAFE,
-            "-info -config",
-            ["version", "free memory", "is noeviction", "appendonly is yes", "has replicas (INFO"],
-        ),
+        (SAFE, "-info", ["allow the INFO command", "version", "free memory"]),
+        (SAFE, "-info -config", ["allow the INFO", "version", "free memory", "appendonly is yes"]),
     ],
     ids=str,
 )
@@ -98,10 +97,10 @@ def test_the_doctor_reports_each_unsafe_or_unreadable_setting(
 
 @pytest.mark.parametrize("kind", ["quorum", pytest.param("cluster", marks=pytest.mark.slow)])
 def test_the_doctor_names_each_server(kind: str, own_server: NewRedis, connect: Connect) -> None:
-    server = own_server(kind, maxmemory_policy="volatile-lru", save="3600 1")
-    warnings = doctor_warnings(connect(user(server, "-config")))
+    server = own_server(kind, save="3600 1", **CACHE)
+    warnings = doctor_warnings(connect(user(server, "-config", "-persist")))
     for node in nodes_of(server):
-        assert warnings.count(f":{node.port}/0 may evict") == 1
+        assert warnings.count(f":{node.port}/0 is unprotected") == 1
         assert warnings.count(f":{node.port}/0 has no append-only file") == 1
 
 

@@ -293,9 +293,6 @@ def test_the_doctor_compares_the_failover_time_with_the_ttl(
     main(["doctor", "--url", service.url])
     output = capsys.readouterr().out
     assert "with 2 replicas" in output
-    assert "acquire it: set min_replicas=2" in output
-    main(["doctor", "--url", f"{service.url}?min_replicas=2"])
-    assert "min_replicas=2\n" not in capsys.readouterr().out.partition("\n")[2]
     assert "leases of 30 s outlast a failover" in output
     for sentinel in service.sentinels:
         with redis.Redis(port=sentinel.port) as raw:

@@ -12,6 +12,8 @@ import redis.exceptions
 
 from fencedlock._backends.progress import Progress
 from fencedlock._backends.redis.connections import ConnectionCallbacks
+from fencedlock._backends.redis.replicas import Replicas
+from fencedlock._backends.redis.runs import Run
 from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.subscriber import _Stream
 from fencedlock._core.backend import Listener
@@ -196,6 +198,7 @@ class Connector:
 
     exceptions = redis.exceptions
     where = "the simulation"
+    recount_seconds = 0.0
 
     def __init__(self, process: Process, server: Server, link: Link) -> None:
         self.process = process
@@ -336,12 +339,12 @@ class Subscriber:
         connections: Connections,
         channel: str,
         _timeout_seconds: float,
-        may_be_issued: Callable[[int], bool],
+        may_be_issued: Callable[[Run, int], bool],
         _on_refused: object,
     ) -> None:
         self._connector = connections._connector
         self.channel = channel
-        self._may_be_issued = may_be_issued
+        self._may_be_issued = partial(may_be_issued, Run("", Replicas(0, 0.0, "")))
         self._listener: Listener | None = None
         self._tried = Waiters()
         self._begun = self._closed = False
