@@ -198,8 +198,12 @@ def test_the_acl_command_creates_a_user_who_can_lock(
         pytest.skip("redis-cli is not installed")
     command = named_block(PAGES / "redis.rst", "redis-acl-command")
     start("bash", "-c", Addresses("", url, "").put_into(command)).expect("OK")
-    with fencedlock.RLock("orders/42", client=connect(url.replace("://", "://locker:password@"))):
+    url = url.replace("://", "://locker:password@")
+    with fencedlock.RLock("orders/42", client=connect(url)):
         pass
+    report = "\n".join(iter(start("python", "-m", "fencedlock", "doctor", "--url", url).hear, ""))
+    assert "a round trip takes" in report
+    assert "unprotected" not in report
 
 
 def test_the_etcd3_client_example_acquires_a_lock(start: Start, etcd_server: EtcdServer) -> None:
