@@ -32,12 +32,20 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
 
 
 def switch_over(run: Run, rng: random.Random) -> None:
-    """Fail over with ``SENTINEL FAILOVER``, and wait until the old master is a replica."""
+    """Pause the master's writes, fail over, and make the old master a replica of the new one."""
     service = _ready_service(run)
     old = service.master
-    with redis.Redis(port=rng.choice(service.sentinels).port) as sentinel:
+    with old.client() as master, redis.Redis(port=rng.choice(service.sentinels).port) as sentinel:
+
+        def master_port() -> int:
+            return int(sentinel.sentinel_get_master_addr_by_name(service.name, True)[1])
+
+        master.execute_command("CLIENT", "PAUSE", 10_000, "WRITE")
         sentinel.execute_command("SENTINEL", "FAILOVER", service.name)
-    service.wait_for_another(old)
+        wait_for(lambda: master_port() != old.port, "the sentinel promotes no replica")
+        master.replicaof("127.0.0.1", str(master_port()))
+        master.config_rewrite()
+        master.execute_command("CLIENT", "UNPAUSE")
     _ready_service(run)
 
 
