@@ -37,6 +37,7 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
     """Promote the replica of a lock's master with ``CLUSTER FAILOVER``, which loses no data."""
     target = _target(run)
     with run.server_mutex:
+        target.has_new_replica = True
         yield EVERYBODY
         replica = target.replica_of(target.master_for(rng.choice(run.names)))
         with replica.node_client() as raw:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
+import time
 from abc import abstractmethod
 from typing import TYPE_CHECKING
 
+from fencedlock._backends.redis.durability import SURVEY_SECONDS
 from tests.tools.faults.nemeses import NEMESES, Deed, Nemesis, down, frozen
 from tests.tools.faults.rules import Bounds
 from tests.tools.faults.targets.base import Target
@@ -24,6 +26,7 @@ Sentinel and Cluster tell the clients where to connect, so the clients would byp
 def restart_replica(run: Run, rng: random.Random) -> Deed:
     """Send ``SIGKILL`` to a replica, and restart it later with its data."""
     with run.server_mutex:
+        _target(run).has_new_replica = True
         yield from down(rng.choice(run.target.followers()))
 
 
@@ -34,6 +37,7 @@ def kill_master(run: Run, rng: random.Random) -> Deed:
     """
     target = _target(run)
     with run.server_mutex:
+        target.prepare_failover()
         yield from down(target.master_for(rng.choice(run.names)))
         target.settle()
 
@@ -42,6 +46,7 @@ def freeze_master(run: Run, rng: random.Random) -> Deed:
     """Send ``SIGSTOP`` to a lock's master to cause a failover, and ``SIGCONT`` later."""
     target = _target(run)
     with run.server_mutex:
+        target.prepare_failover()
         yield from frozen(target.master_for(rng.choice(run.names)))
         target.settle()
 
@@ -58,6 +63,15 @@ class ReplicatedTarget(Target):
         Nemesis("kill-master", kill_master, (0.5, 1)),
         Nemesis("freeze-master", freeze_master, (0.5, 1)),
     )
+
+    has_new_replica = False
+
+    def prepare_failover(self) -> None:
+        """Wait until the clients know all replicas. An earlier failover may lose a grant."""
+        if self.has_new_replica:
+            self.settle()
+            time.sleep(SURVEY_SECONDS + 1)
+        self.has_new_replica = True  # The old master comes back as one.
 
     @abstractmethod
     def master_for(self, name: str, /) -> Server:

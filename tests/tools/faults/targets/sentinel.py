@@ -24,6 +24,7 @@ def fail_over(run: Run, rng: random.Random) -> Deed:
     """Start a manual failover with ``SENTINEL FAILOVER``."""
     assert isinstance(run.target, SentinelTarget)
     with run.server_mutex:
+        run.target.prepare_failover()
         yield EVERYBODY
         with contextlib.suppress(redis.ResponseError):  # already in progress, or no replica ready
             run.target.service.fail_over()
@@ -105,6 +106,10 @@ class SentinelTarget(ReplicatedTarget):
             "down-after-milliseconds": planned.DETECTION_MS,
             "failover-timeout": 180_000,  # the default
         }
+
+    def prepare_failover(self) -> None:
+        if not self._confirmed:
+            super().prepare_failover()
 
     def master_for(self, _name: str) -> Any:
         return self.service.master
