@@ -7,6 +7,7 @@ cursor has no timeout for a server that does not respond.
 from __future__ import annotations
 
 import _socket
+import math
 import os
 import selectors
 import socket
@@ -21,7 +22,8 @@ from psycopg import pq
 
 from fencedlock._backends.postgresql import errors
 from fencedlock._backends.postgresql.errors import StatementError
-from fencedlock._backends.postgresql.schema import ON_PRIMARY
+from fencedlock._backends.postgresql.promotion import FIND_PROMOTION
+from fencedlock._backends.postgresql.schema import ON_PRIMARY, OWN_PATH
 from fencedlock._backends.postgresql.settings import Target
 from fencedlock._backends.progress import Progress
 from fencedlock._core.failures import record_attempt, with_reason
@@ -41,11 +43,7 @@ MAX_PATIENCE_SECONDS = 1.0
 _TUPLES_OK = pq.ExecStatus.TUPLES_OK
 _FATAL_ERROR = pq.ExecStatus.FATAL_ERROR
 
-OWN_PATH = "SET LOCAL search_path = pg_catalog, pg_temp; "
-"""Precedes a query that uses more than our own functions, so that it gets the built-in ones."""
-
 _HELLO = (
-    f"{OWN_PATH}"
     "SELECT concat_ws(' ', CAST(date_part('epoch', clock_timestamp()) * 1000000 AS bigint), "
     "pg_backend_pid(), current_setting('transaction_read_only'), current_user)"
 )
@@ -67,6 +65,8 @@ class Hello(NamedTuple):
     role: str
     is_direct: bool
     """True if no pooler or proxy has answered in the server's place."""
+    promoted_us: int | None
+    """The value of ``FIND_PROMOTION``, or None if the role may not run a ``DO`` block."""
 
 
 class _PsycopgConnection(psycopg.Connection[Any]):
@@ -113,6 +113,8 @@ class Connection:
         """True if the server may be working on a query. :meth:`cancel` clears it."""
         self.is_usable: bool = True
         """False during a query, and for ever if a query was cut short."""
+        self.mark_at: float = math.inf
+        """When a request must next take ``MARK_SESSION`` along."""
         self._is_from_parent = False
         _connections.add(self)
 
@@ -161,7 +163,7 @@ class Connection:
             raise errors.of_version(self.target, major)
         asked_at = now_seconds()
         try:
-            (reply,) = self.query(_HELLO, asked_at + timeout_seconds)
+            promoted_us, reply = self._ask_hello(asked_at + timeout_seconds)
         except StatementError as error:
             raise errors.of_statement(error, self.target, "") from None
         except BackendUnavailableError as error:
@@ -172,7 +174,20 @@ class Connection:
             raise errors.of_standby(self.target, was_reached=was_reached)
         # A pooler makes up the process id that it sends in the handshake.
         is_direct = int(process_id) == self._process_id
-        self.hello = Hello(asked_at, int(server_us), role, is_direct)
+        self.hello = Hello(asked_at, int(server_us), role, is_direct, promoted_us)
+
+    def _ask_hello(self, until: float) -> tuple[int | None, str]:
+        try:
+            promoted_us, reply = self.query(OWN_PATH + FIND_PROMOTION + _HELLO, until)
+        except StatementError as error:
+            if error.sqlstate != errors.NO_PRIVILEGE:
+                raise
+            return None, self.query(OWN_PATH + _HELLO, until)[0]
+        return int(promoted_us), reply
+
+    def mark_again_at(self, at: float) -> None:
+        """Set :attr:`mark_at`."""
+        self.mark_at = at
 
     @property
     def patience_seconds(self) -> float:

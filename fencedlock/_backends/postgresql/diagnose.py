@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from fencedlock._backends.postgresql.promotion import HAS_MARKER, HAS_STANDBYS, IS_SYNCHRONOUS
 from fencedlock._backends.postgresql.server import Server
 from fencedlock._core.diagnosis import Diagnosis
 from fencedlock.errors import BackendError, BackendUnavailableError
 
-_HAS_STANDBYS = "SELECT count(*) > 0 FROM pg_stat_replication"
+_IS_ASYNCHRONOUS = f"SELECT {HAS_STANDBYS} AND NOT ({IS_SYNCHRONOUS})"
 
 _SHARES_ROLE = (
     "SELECT count(*) > 0 FROM pg_stat_activity AS own JOIN pg_stat_activity AS other "
@@ -32,14 +33,24 @@ class PostgreSQLDiagnosis(Diagnosis):
     def describe(self) -> list[str]:
         version = self._setting("server_version").split()[0]
         if not self._server.settings.is_durable:
-            crash = "with durable=false, a crash of the server can lose the latest grants"
+            crash = "with durable=false, a crash or a failover can lose the latest grants"
         elif self._setting("fsync") == "off":  # risks() reports this.
             crash = "grants wait for their commit"
         else:
             crash = "grants wait for the disk, so locks survive a crash of the server"
         problem = self._server.listening.problem()
         waking = f"waiters poll. {problem}" if problem else "waiters are woken by notifications"
-        return [f"PostgreSQL {version}: {crash}", waking]
+        lines = [f"PostgreSQL {version}: {crash}", waking]
+        if self._has_marker():
+            lines.append(
+                "replication is asynchronous, so locks are busy for "
+                f"{self._server.pause.seconds:g} s after an unplanned failover"
+            )
+        return lines
+
+    def errors(self) -> list[str]:
+        pause = self._server.pause
+        return [pause.reason()] if pause.seconds_left() else []
 
     def risks(self) -> list[str]:
         risks = []
@@ -50,12 +61,6 @@ class PostgreSQLDiagnosis(Diagnosis):
                 "autovacuum is off, so the tables of the locks grow with every hand-off: set "
                 "autovacuum = on"
             )
-        is_synchronous = bool(self._setting("synchronous_standby_names"))
-        if is_synchronous and self._setting("synchronous_commit") == "local":
-            risks.append(
-                "synchronous_commit is local, so a failover can lose grants: set it to on for the "
-                "role that uses the locks"
-            )
         with self.checking("whether another program uses the same role through the pooler"):
             if self._server.is_behind_proxy and self._value(_SHARES_ROLE) == "t":
                 risks.append(
@@ -64,12 +69,23 @@ class PostgreSQLDiagnosis(Diagnosis):
                     "long transactions can occupy all sessions, and leases expire"
                 )
         with self.checking("whether a failover to an asynchronous standby can lose grants"):
-            if not is_synchronous and self._value(_HAS_STANDBYS) == "t":
+            if self._is_unprotected():
+                remedy = "give the role the TEMPORARY privilege on the database"
+                if self._server.is_behind_proxy:
+                    remedy = "connect the locks without the pooler"
                 risks.append(
-                    "replication is asynchronous, so a failover can lose grants: set "
-                    "synchronous_standby_names, or check tokens in the transactions that write"
+                    "replication is asynchronous, and this client is unprotected, so a failover "
+                    f"can give a lock to a second holder: {remedy}, or use a synchronous standby"
                 )
         return risks + self._pgpool_risks()
+
+    def _is_unprotected(self) -> bool:
+        """Return True if a failover may lose grants without a pause, and nobody asked for that."""
+        is_durable = self._server.settings.is_durable
+        return is_durable and self._value(_IS_ASYNCHRONOUS) == "t" and not self._has_marker()
+
+    def _has_marker(self) -> bool:
+        return self._value(f"SELECT {HAS_MARKER}") == "t"
 
     def _pgpool_risks(self) -> list[str]:
         risks = []

@@ -32,7 +32,7 @@ WRONG_ISOLATION = "FL002"
 _NEWER_FORMAT = "FL005"
 READ_ONLY = "25006"
 LOCK_NOT_AVAILABLE = "55P03"
-_NO_PRIVILEGE = "42501"
+NO_PRIVILEGE = "42501"
 _TEMPORARY = ("40", "53", "55", "57", "58")
 """The classes of SQLSTATEs for conflicts, exhausted resources, timeouts and I/O errors."""
 
@@ -254,7 +254,7 @@ def of_statement(error: StatementError, target: Target, role: str) -> BackendErr
     if error.sqlstate == _NEWER_FORMAT:
         found = re.search(r"format (\d+)", str(error))
         return newer_format(target.where, found[1] if found else "?")
-    if error.sqlstate == _NO_PRIVILEGE:
+    if error.sqlstate == NO_PRIVILEGE:
         advice = f"Let the owner of the schema run: {_grants(role)}"
         if re.search(r"\bpg_\w+", str(error)):  # The grants do not cover PostgreSQL's own objects.
             advice = "Let a superuser grant this role access to it"
@@ -270,7 +270,7 @@ def of_statement(error: StatementError, target: Target, role: str) -> BackendErr
 
 def of_installation(error: StatementError, target: Target, role: str) -> BackendError:
     """Explain why the tables and functions could not be created."""
-    if error.sqlstate != _NO_PRIVILEGE:
+    if error.sqlstate != NO_PRIVILEGE:
         return of_statement(error, target, role)
     grants = _grants(role)
     return misconfigured(

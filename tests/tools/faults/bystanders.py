@@ -32,7 +32,7 @@ class Bystander:
         """Its ``application_name``, and the prefix of its locks."""
         self._client = fencedlock.connect(
             f"{target.direct_url()}&application_name={self.name}",
-            ttl=LEASE_SECONDS,
+            ttl=target.lease_seconds,  # the length of its pause after a failover
             socket_timeout=target.socket_timeout_seconds,
         )
         self._held: dict[str, fencedlock.Lock] = {}
@@ -44,7 +44,7 @@ class Bystander:
 
     def take(self, name: str, timeout_seconds: float = PATIENCE_SECONDS) -> bool:
         """Acquire a free lock and keep it. Return False if the servers do not grant it in time."""
-        lock = fencedlock.Lock(f"{self.name}/{name}", client=self._client)
+        lock = fencedlock.Lock(f"{self.name}/{name}", ttl=LEASE_SECONDS, client=self._client)
         with suppress(fencedlock.BackendUnavailableError):
             if lock.acquire(timeout=timeout_seconds):
                 self._held[name] = lock
