@@ -16,6 +16,7 @@ import fencedlock
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._cli.main import main
 from fencedlock._core.claims import Claim
+from fencedlock._runtime.lifecycle import close_by_force
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import Database, NewDatabase
 from tests.support.contenders import visit
@@ -53,7 +54,7 @@ def test_a_blocked_lock_does_not_stop_renewal_or_release_of_others(
         for lock in locks.values():
             lock.renew(3600)
         blocker.execute(BLOCKS[block])
-        client.close()
+        close_by_force(client._state)
         observer = connect(database.url())
         assert [info.name for info in observer.locks()] == ["b"]
 

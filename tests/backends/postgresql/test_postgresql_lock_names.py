@@ -39,7 +39,7 @@ def test_names_with_special_characters_are_distinct_locks(
 def test_namespaces_are_isolated(
     database: Database, connect: Connect, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    names = {"a": "b/one", "a/b": "one", "a'": "two", "\u00e4" * 200: "three"}
+    names = {"a": "b/one", "a/b": "one", "a'b": "two", "\u00e4" * 200: "three"}
     locks = [
         fencedlock.RLock(name, client=connect(database.url(namespace=each)))
         for each, name in names.items()
