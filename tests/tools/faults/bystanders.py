@@ -37,6 +37,9 @@ class Bystander:
         )
         self._held: dict[str, fencedlock.Lock] = {}
         self._has_released_spare = False
+        self._lease_seconds = target.lease_seconds
+        self._brief = fencedlock.Lock(f"{self.name}/brief", client=self._client)
+        self._brief_until = 0.0
         self._repeat_seconds = REPEAT_SECONDS + target.bounds.slack_seconds
 
     def close(self) -> None:
@@ -49,6 +52,26 @@ class Bystander:
             if lock.acquire(timeout=timeout_seconds):
                 self._held[name] = lock
         return name in self._held
+
+    def take_brief(self) -> None:
+        """Acquire a lock with the ordinary lease, which the failover is going to lose."""
+        with suppress(fencedlock.BackendUnavailableError):
+            if self._brief.acquire(blocking=False):
+                self._brief_until = now_seconds() + self._brief.remaining()
+
+    def is_brief_granted_twice(self, url: str) -> bool:
+        """Return True if this server grants that lock to a rival before its lease has ended."""
+        with (
+            fencedlock.connect(url, ttl=self._lease_seconds) as client,
+            suppress(fencedlock.BackendUnavailableError),
+        ):
+            rival = fencedlock.Lock(self._brief.name, client=client)
+            if self._brief_until and rival.acquire(blocking=False):
+                is_early = now_seconds() < self._brief_until
+                with suppress(fencedlock.LockLostError):
+                    rival.release()
+                return is_early
+        return False
 
     def release_spare(self) -> None:
         """Release the lock that it has taken for this purpose."""

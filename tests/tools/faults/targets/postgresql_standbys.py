@@ -131,9 +131,11 @@ def lose_standby(run: Run, rng: random.Random) -> Deed:
 @contextmanager
 def _failover(run: Run) -> Iterator[Bystander]:
     """Yield a bystander whose locks are replicated. Afterwards, rebuild the old primary."""
-    with run.server_mutex, bystander_of(run.target) as bystander:
-        _chain(run).catch_up()
-        yield bystander
+    with run.server_mutex:
+        _chain(run).catch_up()  # The bystander's first request must see the standby.
+        with bystander_of(run.target) as bystander:
+            _chain(run).catch_up()
+            yield bystander
         _chain(run).rebuild_old_primary()
 
 
@@ -164,6 +166,7 @@ def _maybe_let_standby_lag(run: Run, rng: random.Random, bystander: Bystander) -
         _take_late_lock(run, bystander)
     else:
         time.sleep(rng.uniform(0, 0.5) * run.target.lease_seconds)
+        bystander.take_brief()
 
 
 def _take_late_lock(run: Run, bystander: Bystander) -> None:
@@ -178,8 +181,11 @@ def _take_late_lock(run: Run, bystander: Bystander) -> None:
 
 def _follow(run: Run, bystander: Bystander) -> None:
     """Record whether the bystander finds the new primary, and which locks or releases were lost."""
+    is_granted_twice = bystander.is_brief_granted_twice(_chain(run).primary.url)
     has_found_primary = bystander.take("new", run.target.bounds.settle_seconds)
     lost = bystander.lost() if has_found_primary else []
+    if is_granted_twice:
+        lost.append("the lock brief, and granted it again during its lease")
     run.note("failover", has_found_primary=has_found_primary, lost=lost)
 
 
@@ -308,13 +314,16 @@ class SynchronousTarget(StandbysTarget):
 
 
 class AsynchronousTarget(StandbysTarget):
-    """Commits do not wait for the standby, so a failover may lose the latest grants."""
+    """Commits do not wait for the standby, so a failover may lose the latest grants.
+
+    It may also revive holds that had ended. The bystander checks that the grants pause.
+    """
 
     kind = "postgresql-async"
     is_synchronous = False
     nemeses = (
         *OF_ANY_POSTGRESQL,
-        *(replace(nemesis, breaks_exclusion=True) for nemesis in FAILOVERS),
+        *(replace(nemesis, breaks_exclusion=True, aftermath_leases=1) for nemesis in FAILOVERS),
     )
 
     def prepared_stores(self) -> dict[str, Any]:
