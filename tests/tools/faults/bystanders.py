@@ -32,11 +32,14 @@ class Bystander:
         """Its ``application_name``, and the prefix of its locks."""
         self._client = fencedlock.connect(
             f"{target.direct_url()}&application_name={self.name}",
-            ttl=LEASE_SECONDS,
+            ttl=target.lease_seconds,  # the length of its pause after a failover
             socket_timeout=target.socket_timeout_seconds,
         )
         self._held: dict[str, fencedlock.Lock] = {}
         self._has_released_spare = False
+        self._lease_seconds = target.lease_seconds
+        self._brief = fencedlock.Lock(f"{self.name}/brief", client=self._client)
+        self._brief_until = 0.0
         self._repeat_seconds = REPEAT_SECONDS + target.bounds.slack_seconds
 
     def close(self) -> None:
@@ -44,11 +47,31 @@ class Bystander:
 
     def take(self, name: str, timeout_seconds: float = PATIENCE_SECONDS) -> bool:
         """Acquire a free lock and keep it. Return False if the servers do not grant it in time."""
-        lock = fencedlock.Lock(f"{self.name}/{name}", client=self._client)
+        lock = fencedlock.Lock(f"{self.name}/{name}", ttl=LEASE_SECONDS, client=self._client)
         with suppress(fencedlock.BackendUnavailableError):
             if lock.acquire(timeout=timeout_seconds):
                 self._held[name] = lock
         return name in self._held
+
+    def take_brief(self) -> None:
+        """Acquire a lock with the ordinary lease, which the failover is going to lose."""
+        with suppress(fencedlock.BackendUnavailableError):
+            if self._brief.acquire(blocking=False):
+                self._brief_until = now_seconds() + self._brief.remaining()
+
+    def is_brief_granted_twice(self, url: str) -> bool:
+        """Return True if this server grants that lock to a rival before its lease has ended."""
+        with (
+            fencedlock.connect(url, ttl=self._lease_seconds) as client,
+            suppress(fencedlock.BackendUnavailableError),
+        ):
+            rival = fencedlock.Lock(self._brief.name, client=client)
+            if self._brief_until and rival.acquire(blocking=False):
+                is_early = now_seconds() < self._brief_until
+                with suppress(fencedlock.LockLostError):
+                    rival.release()
+                return is_early
+        return False
 
     def release_spare(self) -> None:
         """Release the lock that it has taken for this purpose."""
