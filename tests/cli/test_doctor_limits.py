@@ -37,7 +37,8 @@ class Report(NamedTuple):
     def assert_locks_work(self) -> None:
         assert HAND_OFF in self.ok + self.warning  # A busy machine makes it slow.
         assert not self.error
-        assert all(HAND_OFF in line for line in self.warning.splitlines())
+        for line in self.warning.splitlines():
+            assert HAND_OFF in line or "has no replica" in line
 
 
 Doctor = Callable[[str], Report]
@@ -67,7 +68,7 @@ def doctor(capsys: pytest.CaptureFixture[str]) -> Doctor:
         ("quorum", "", ["after a crash"]),
         pytest.param("sentinel", "+role", ["after a crash"], marks=pytest.mark.slow),
         pytest.param(
-            "cluster", "+cluster|slots +asking", ["migrated", "outlast"], marks=pytest.mark.slow
+            "cluster", "+cluster|slots +asking", ["migrated"], marks=pytest.mark.slow
         ),
     ],
 )

@@ -70,7 +70,7 @@ MAX_COUNTED_WAITERS = 200
 FAR_POSITION = 20
 """How many waiters ahead are counted for a waiter that does not poll.
 
-From this position on, a waiter leaves the takeover to the others for the longest time.
+This client ignores the count. Earlier clients that share the schema still read it.
 """
 
 MIN_POLL_STEP_US = US_PER_MS

@@ -23,6 +23,9 @@ TICK_SECONDS = 0.1
 RESPITE_SECONDS = 5.0
 """How long renewals skip their ``WAIT`` after one was in vain, so that no lease ends meanwhile."""
 
+UNCONFIRMED = b"unconfirmed"
+"""The last word of the reply to a renewal that the replicas may not have."""
+
 _PROMISES = (*GRANTS, b"+renewed ", b"+released", b"+raised")
 
 
@@ -34,20 +37,16 @@ class Promise(Enum):
     HAND_OFF = auto()
     """A grant that a keepalive finds. It is always withheld, so that the waiter polls."""
     LEASE = auto()
-    """A longer lease, a successor or a floor. Without ``min_replicas``, it never fails."""
+    """A successor, a floor or a longer lease. It fails only for a lack of ``min_replicas``."""
+    TIMELY_RENEWAL = auto()
+    """Like ``LEASE``, but it does not wait if that would delay other renewals too much."""
 
 
 def is_worth_repeating(reply: object, until: float, timeout_seconds: float) -> bool:
-    """Return True for a withheld grant, if another ``WAIT`` would end before the time ``until``."""
+    """Return True if an unconfirmed request should be sent again before the time ``until``."""
     needed_seconds = 1.5 * (WAIT_FRACTION * timeout_seconds + TICK_SECONDS)
-    is_withheld = isinstance(reply, bytes) and reply.startswith(WITHHELD)
-    return is_withheld and now_seconds() + needed_seconds < until
-
-
-def is_worth_waiting(replicas: Replicas, timeout_seconds: float) -> bool:
-    """Return True if the replicas should confirm a :attr:`Promise.LEASE`."""
-    is_at_ease = now_seconds() >= replicas.short_at + RESPITE_SECONDS
-    return replicas.is_fixed or (is_at_ease and WAIT_FRACTION * timeout_seconds >= TICK_SECONDS)
+    is_promise = isinstance(reply, bytes) and reply.startswith((WITHHELD, *_PROMISES))
+    return is_promise and now_seconds() + needed_seconds < until
 
 
 def ask_confirmed(
@@ -56,13 +55,9 @@ def ask_confirmed(
     """Send ``count`` calls. Return their replies, and False if the replicas were asked in vain."""
     run = wire.run
     replicas = run.replicas
-    is_lease = promise is Promise.LEASE
-    must_wait = promise is Promise.GRANT or (
-        is_lease and is_worth_waiting(replicas, timeout_seconds)
-    )
-    if not (must_wait and replicas.needed):
+    if not (replicas.needed and _must_wait(promise, replicas, timeout_seconds)):
         lines = wire.ask_lines(packed, count)
-        return lines if is_lease else _screened(run, lines, is_confirmed=not replicas.needed), True
+        return _screened(run, lines, is_confirmed=not replicas.needed), True
     asked_at = now_seconds()
     wait = replicas.pack_wait(WAIT_FRACTION * timeout_seconds)
     *lines, confirmed = wire.ask_lines(packed + wait, count + 1)
@@ -74,7 +69,14 @@ def ask_confirmed(
     is_confirmed = replicas.suffice(number, asked_at)
     if replicas.is_fixed and not is_confirmed:
         return _failed(lines, replicas.error_for(number, asked_at)), True
-    return lines if is_lease else _screened(run, lines, is_confirmed=is_confirmed), is_confirmed
+    return _screened(run, lines, is_confirmed=is_confirmed), is_confirmed
+
+
+def _must_wait(promise: Promise, replicas: Replicas, timeout_seconds: float) -> bool:
+    if promise is not Promise.TIMELY_RENEWAL or replicas.is_fixed:
+        return promise is not Promise.HAND_OFF
+    has_respite = now_seconds() < replicas.short_at + RESPITE_SECONDS
+    return not has_respite and WAIT_FRACTION * timeout_seconds >= TICK_SECONDS
 
 
 def _is_promise(line: LineReply) -> bool:
@@ -87,4 +89,12 @@ def _failed(lines: list[LineReply], error: Exception) -> list[LineReply]:
 
 
 def _screened(run: Run, lines: list[LineReply], *, is_confirmed: bool) -> list[LineReply]:
+    if not is_confirmed:
+        lines = [_marked(line) for line in lines]
     return [run.screen(line, is_confirmed=is_confirmed) for line in lines]
+
+
+def _marked(line: LineReply) -> LineReply:
+    if isinstance(line, bytes) and line.startswith(b"+renewed "):
+        return b"%b %b\r\n" % (line.rstrip(), UNCONFIRMED)
+    return line

@@ -9,6 +9,9 @@ from fencedlock.errors import BackendMisconfiguredError
 GRANTS = (b":", b"+granted ")
 """The prefixes of the replies that grant a lock."""
 
+VERDICTS = (*GRANTS, b"+gone")
+"""The replies that only the real master may give. A deposed one does not know the latest claims."""
+
 WITHHELD = b"+withheld"
 """Replaces the reply to a grant that must not be used yet. A local time for the next poll follows.
 
@@ -45,11 +48,12 @@ class Run:
         return bool(self.replicas.needed or is_paused or self.fault)
 
     def screen(self, reply: bytes | Exception, *, is_confirmed: bool) -> bytes | Exception:
-        """Return the reply of acquire.lua, or what replaces a grant that does not count."""
-        if not (isinstance(reply, bytes) and reply.startswith(GRANTS)):
+        """Return the reply of acquire.lua, or what replaces it if it does not count."""
+        if not (isinstance(reply, bytes) and reply.startswith(VERDICTS)):
             return reply
-        if self.fault:
+        is_grant = reply.startswith(GRANTS)
+        if is_grant and self.fault:
             return BackendMisconfiguredError(self.fault)
-        if is_confirmed and now_seconds() >= self.paused_until:
+        if is_confirmed and not (is_grant and now_seconds() < self.paused_until):
             return reply
         return b"%b %f\r\n" % (WITHHELD, self.paused_until)

@@ -11,6 +11,8 @@ import fencedlock
 from fencedlock._backends.redis import backend, confirmation, durability, replicas
 from fencedlock._backends.redis.info import Info
 from fencedlock._backends.redis.scripts import pack
+from fencedlock._base.handle import handle_of
+from fencedlock._core.responses import Renewed
 from tests.backends.redis.redis_helpers import master_of_slot, user, without
 from tests.support.actors import CONFLICTING_ROLE, Actor
 from tests.support.proxy import HOLD
@@ -141,8 +143,9 @@ def test_a_replica_that_joins_later_counts(own_server, follow, actor_of, monkeyp
 
 @pytest.mark.parametrize("operation", ["renew", "detach", "keep", "attach"])
 def test_a_changed_lease_waits_for_the_replica_but_does_not_fail(
-    operation, own_server, follow, actor_of
+    operation, own_server, follow, actor_of, monkeypatch
 ):
+    monkeypatch.setattr(replicas, "SILENT_SECONDS", 2)
     master = own_server()
     replica, _ = follow(master)
     actor = actor_of(master.url)
@@ -160,6 +163,47 @@ def test_a_changed_lease_waits_for_the_replica_but_does_not_fail(
     )
     assert time.monotonic() - began > 4 * confirmation.WAIT_FRACTION
     assert actor.client.inspect("x").locked
+
+
+def test_a_late_renewal_needs_the_replica(own_server, follow, connect):
+    """A master that comes back after an outage may have been replaced."""
+    master = own_server()
+    replica, _ = follow(master)
+    client = connect(master.url, ttl=600, socket_timeout=1)
+    locks = [fencedlock.RLock(name, client=client) for name in ("timely", "late")]
+    for lock in locks:
+        lock.acquire()
+    holds = [handle_of(lock).own_hold() for lock in locks]
+    holds[1].deadline -= 450
+    assert list(map(type, client._state.backend.renew(holds, 60))) == [Renewed, Renewed]
+    replica.freeze()
+    responses = client._state.backend.renew(holds, 2)
+    assert list(map(type, responses)) == [Renewed, fencedlock.BackendUnavailableError]
+
+
+@pytest.mark.parametrize("operation", ["acquire", "attach", "keep"])
+def test_a_deposed_master_does_not_have_the_last_word(
+    operation, own_server, follow, proxy, actor_of, connect
+):
+    old = own_server()
+    new, _ = follow(old)
+    front = proxy(old)
+    actor = actor_of(front.url, ttl=600)
+    lock = actor.take("lock", "x") if operation == "keep" else actor.make("RLock", "x")
+    actor.do(actor.take("lock", "first").release)
+    promote(new)
+    front.switch(new.port)
+    rival = fencedlock.RLock("x", client=connect(new.url))
+    if operation == "keep":
+        actor.do(lock.release, keep=60)
+        assert rival.info().acquisition_id == "kept"
+        return
+    rival.acquire()
+    if operation == "attach":
+        actor.do(lock.attach, rival.detach())
+        assert actor.do(lock.owned)
+    else:
+        assert not actor.do(lock.acquire, blocking=False)
 
 
 def test_a_wait_on_a_new_connection_does_not_confirm_an_earlier_grant(
