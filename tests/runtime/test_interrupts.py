@@ -343,7 +343,7 @@ def test_a_lock_lost_error_from_a_signal_handler_leaves_nothing_held(stage: _Sta
 
 
 @pytest.mark.slow
-def test_an_interrupted_close_can_be_retried_and_frees_the_lock(
+def test_an_interrupted_close_can_be_retried_and_frees_no_lock(
     connect: Connect, server: LockServer, name: str
 ) -> None:
     other = connect(server.url)
@@ -356,7 +356,10 @@ def test_an_interrupted_close_can_be_retried_and_frees_the_lock(
             interrupt.run(client.close)
         except TimeLimit:
             client.close()
-        eventually(lambda: is_free(other, name))
+        assert other.inspect(name).locked
+        lock.release()
+        assert is_free(other, name)
+        eventually(lambda client=client: client._state.has_ended)
         if not interrupt.came:
             break
     assert number > 3
