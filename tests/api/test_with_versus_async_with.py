@@ -69,9 +69,7 @@ def test_drop_ins_support_only_one_statement(raw: redis.Redis) -> None:
     assert_refuses_async_with(redis_lock.Lock(raw, "x"))
 
 
-def test_type_checkers_report_the_mistake_too() -> None:
-    """mypy fails on a "type: ignore" that is not needed."""
-
+def test_the_wrong_statement_raises_a_type_error() -> None:
     async def pay() -> None:
         async with fencedlock.FairLock("x").within(1):  # type: ignore[attr-defined]
             pass

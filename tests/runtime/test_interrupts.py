@@ -380,6 +380,8 @@ def test_an_interrupted_first_acquire_leaves_the_client_usable(
             interrupt.run(lock.acquire)
         except TimeLimit:
             assert not lock._is_owned()
+        else:
+            lock.release()
         assert lock.acquire(timeout=10)
         lock.release()
         client.close()
