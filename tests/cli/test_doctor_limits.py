@@ -67,9 +67,7 @@ def doctor(capsys: pytest.CaptureFixture[str]) -> Doctor:
         ("redis6", "", ["after a crash"]),
         ("quorum", "", ["after a crash"]),
         pytest.param("sentinel", "+role", ["after a crash"], marks=pytest.mark.slow),
-        pytest.param(
-            "cluster", "+cluster|slots +asking", ["migrated"], marks=pytest.mark.slow
-        ),
+        pytest.param("cluster", "+cluster|slots +asking", ["migrated"], marks=pytest.mark.slow),
     ],
 )
 def test_the_documented_acl_is_enough(

@@ -34,6 +34,12 @@ class Promise(Enum):
 
     GRANT = auto()
     """A new hold. It is withheld until the replicas have it."""
+    GRANT_OR_PLACE = auto()
+    """Like ``GRANT``, but the ``WAIT`` is sent only after a grant, instead of with the request.
+
+    A place in the queue needs none. On Valkey 9.1, its ``WAIT`` would often delay that of the next
+    holder by 40 ms.
+    """
     HAND_OFF = auto()
     """A grant that a keepalive finds. It is always withheld, so that the waiter polls."""
     LEASE = auto()
@@ -60,7 +66,13 @@ def ask_confirmed(
         return _screened(run, lines, is_confirmed=not replicas.needed), True
     asked_at = now_seconds()
     wait = replicas.pack_wait(WAIT_FRACTION * timeout_seconds)
-    *lines, confirmed = wire.ask_lines(packed + wait, count + 1)
+    if promise is Promise.GRANT_OR_PLACE:
+        lines = wire.ask_lines(packed, count)
+        if not _is_promise(lines[-1]):
+            return lines, True
+        (confirmed,) = wire.ask_lines(wait, 1)
+    else:
+        *lines, confirmed = wire.ask_lines(packed + wait, count + 1)
     if isinstance(confirmed, Exception):
         return _failed(lines, confirmed), True
     number = int(confirmed[1:])
