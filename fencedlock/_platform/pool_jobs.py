@@ -12,12 +12,13 @@ _POOLS = frozenset({"concurrent.futures.thread", "twisted.python.threadpool"})
 """The modules that enter a new frame for each job."""
 
 
-def running_job() -> FrameType | None:
+def running_job(own_frames: int = 0) -> FrameType | None:
     """Return the job that the caller is a part of, or None if no pool has started this thread.
 
-    The initializer of a pool counts as a job that lasts as long as the thread.
+    The initializer of a pool counts as a job that lasts as long as the thread. The search skips
+    ``own_frames`` frames, because each one costs the creation of an object.
     """
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - documented in spite of its underscore
+    frame: FrameType | None = sys._getframe(1 + own_frames)  # noqa: SLF001 - it is documented
     while frame is not None and frame.f_globals.get("__name__") not in _POOLS:
         frame = frame.f_back
     if frame is not None and frame.f_code.co_name == "initialize":  # Python 3.14 and newer

@@ -75,17 +75,16 @@ def _calls() -> Iterator[Acquired]:
         yield acquired
 
 
-def _active(acquired: Acquired) -> list[Hold]:
-    return [hold for each in acquired if (hold := each()) is not None and hold.is_active()]
-
-
 def _without_finished_calls() -> tuple[_Link | None, int]:
     """Return a shorter list, with enough room to pay for the next call of this function."""
-    kept = [
-        acquired
-        for age, acquired in enumerate(_calls())
-        if (_active(acquired) if acquired else age < RECENT_CALLS)
-    ]
+    kept = []
+    for age, acquired in enumerate(_calls()):
+        is_needed = not acquired and age < RECENT_CALLS
+        for each in acquired:
+            hold = each()
+            is_needed = is_needed or (hold is not None and hold.is_active())
+        if is_needed:
+            kept.append(acquired)
     link: _Link | None = None
     for acquired in reversed(kept):
         link = (acquired, link, 0)

@@ -44,8 +44,9 @@ class Run:
     @property
     def has_conditions(self) -> bool:
         """False if a grant counts as soon as the server has made it."""
-        is_paused = self.paused_until and now_seconds() < self.paused_until
-        return bool(self.replicas.needed or is_paused or self.fault)
+        if self.replicas.needed or self.fault:
+            return True
+        return self.paused_until > 0 and now_seconds() < self.paused_until
 
     def screen(self, reply: bytes | Exception, *, is_confirmed: bool) -> bytes | Exception:
         """Return the reply of acquire.lua, or what replaces it if it does not count."""

@@ -32,6 +32,7 @@ ROWS = {
     "new-thread": "the same outside the main thread",
     "exclusive": "@exclusive, a new name each time",
     "reused": "a free lock that is reused",
+    "reused-task": "the same in a task",
 }
 IDLE_ROWS = {
     "idle": "10,000 locks, default ttl",

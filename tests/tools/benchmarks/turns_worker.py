@@ -58,7 +58,7 @@ def threads() -> Workload:
     return lambda end: sum(pool.map(work, [end] * CALLERS))
 
 
-def tasks() -> Workload:
+def tasks(callers: int) -> Workload:
     loop = asyncio.new_event_loop()
     lock = fencedlock.asyncio.RLock("tasks")
 
@@ -70,7 +70,7 @@ def tasks() -> Workload:
         return turns
 
     async def crowd(end: float) -> int:
-        return sum(await asyncio.gather(*(work(end) for _ in range(CALLERS))))
+        return sum(await asyncio.gather(*(work(end) for _ in range(callers))))
 
     return lambda end: loop.run_until_complete(crowd(end))
 
@@ -190,7 +190,8 @@ def floor(section_seconds: float) -> Workload:
 
 WORKLOADS: dict[str, Callable[[], Workload]] = {
     "threads": threads,
-    "tasks": tasks,
+    "tasks": partial(tasks, CALLERS),
+    "reused-task": partial(tasks, 1),
     "nested": nested,
     "new": partial(new, fencedlock.RLock),
     "new-thread": new_in_thread,
