@@ -92,7 +92,8 @@ WORKLOADS = {
 
 def measure(rounds, seconds):
     others = CONTESTANTS[1:]
-    table = Table("replica", ["Locks per second", *CONTESTANTS, *(f"x {each}" for each in others)])
+    headings = [f"With {each}" for each in CONTESTANTS] + [f"Ratio to {each}" for each in others]
+    table = Table("replica", ["Locks per second", *headings])
     with new_server("redis", repl_diskless_sync="no") as master, new_server("redis") as replica:
         with replica.client() as raw:
             raw.replicaof("127.0.0.1", str(master.port))
