@@ -7,6 +7,7 @@ failover. It is repeated in the background while locks are in use, because repli
 from __future__ import annotations
 
 import math
+import secrets
 import weakref
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -69,7 +70,8 @@ class Durability:
         self._is_alone = is_alone
         self._runs: weakref.WeakValueDictionary[str, Run] = weakref.WeakValueDictionary()
         self._latest = Run("", self._new_replicas())
-        self._sweep_cursor = "0"
+        self._sweep_cursor = str(secrets.randbits(32))
+        """It begins anywhere, or short-lived processes would all scan the same keys."""
         self.run_id: str = ""
         """The run that this client has seen last. A forked child takes over its parent's."""
         self.survey_at: float = math.inf

@@ -74,6 +74,13 @@ def test_no_step_gives_a_held_lock_a_ttl(step, cache, actor_of, connect):
     assert ttl_of(cache) == -1
 
 
+@pytest.mark.parametrize("role", list(CONFLICTING_ROLE))
+def test_inspecting_a_held_lock_gives_it_no_ttl(role, cache, actor_of, connect):
+    assert actor_of(cache.url, ttl=600).take(role, "x")
+    assert connect(cache.url).inspect("x").locked
+    assert ttl_of(cache) == -1
+
+
 @pytest.mark.parametrize("keep", [0, 5])
 def test_a_raised_floor_keeps_its_long_ttl_after_the_release(keep, cache, connect):
     client = connect(cache.url)
@@ -95,6 +102,24 @@ def test_the_key_of_a_dead_holder_gets_its_ttl_back(role, cache, proxy, actor_of
     assert actor_of(cache.url).take(role, "alive")
     eventually(lambda: ttl_of(cache) > 86400)
     assert ttl_of(cache, "fencedlock:{alive}") == ttl_of(cache, "fencedlock:{foreign}") == -1
+
+
+@pytest.mark.parametrize("kind", REDIS_KINDS)
+def test_short_lived_clients_together_scan_a_large_cache(kind, own_server, connect):
+    server = own_server(kind, maxmemory="50mb", maxmemory_policy="volatile-lru")
+    dead = [f"fencedlock:{{{number}}}" for number in range(50)]
+    with server.client() as raw:
+        raw.mset({f"page/{number}": "x" for number in range(5000)})
+        for key in dead:
+            raw.hset(key, mapping={"owner": "dead", "token": "1", "holder": "1000ms host/1/1"})
+
+        def is_swept_after_another_client():
+            with connect(server.url) as client:
+                client.ping()
+                client._state.backend._survey()
+            return -1 not in map(raw.ttl, dead)
+
+        assert any(is_swept_after_another_client() for _ in range(300))
 
 
 @pytest.mark.parametrize("kind", [*REDIS_KINDS, "sentinel", "cluster", "quorum"])
