@@ -563,7 +563,8 @@ def test_the_first_request_of_a_client_is_not_rejected_as_late(
     with fencedlock.FairLock(name, client=client):
         pass  # the scripts are loaded
     with server.client() as raw:
-        fresh = connect(server.url)
+        # On a young server, a durable client also runs a script that looks for a restart.
+        fresh = connect(server.url, durable=False)
 
         async def main() -> None:
             await _visit(FairLock(f"{name}/2", client=fresh))
