@@ -20,7 +20,12 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from fencedlock._backends.progress import Progress
-from fencedlock._backends.redis.confirmation import Promise, ask_confirmed, is_worth_repeating
+from fencedlock._backends.redis.confirmation import (
+    TICK_SECONDS,
+    Promise,
+    ask_confirmed,
+    is_worth_repeating,
+)
 from fencedlock._backends.redis.connector import Connector
 from fencedlock._backends.redis.durability import Ask
 from fencedlock._backends.redis.errors import Meaning, meaning_of
@@ -54,6 +59,8 @@ MAX_CONNECTIONS = 32
 Additional threads wait for a connection, since the server executes only one command at a time
 anyway. Threads that check the limit at the same moment may exceed it by a few connections.
 Automatic renewals and keepalives may exceed it too, because other requests must not cost a lock.
+While a replica fails to confirm, so may any request that has waited for half of its timeout,
+because all connections may be waiting for that replica.
 """
 
 IDLE_SECONDS = 1.0
@@ -160,6 +167,7 @@ class Connections:
     - ``_generation``: any thread, in :meth:`hang_up` and :meth:`forget`. The increment is not
       atomic, but the value is only compared for equality.
     - ``_has_lost_one``: set by whoever closes a connection, cleared by :meth:`was_disconnected`.
+    - ``_run``: the threads that open a connection.
     - ``_trim_at``: :meth:`trim`.
     - ``_closed``: :meth:`close` and :meth:`forget`. It is never cleared.
     """
@@ -181,6 +189,8 @@ class Connections:
         self._closed = False
         self._generation = 0
         """How often the client has left a master."""
+        self._run: Run | None = None
+        """The run to which the newest connection leads."""
         self._trim_at = 0.0
         self._has_lost_one = False
         """True if a working connection has ended since the last :meth:`was_disconnected`."""
@@ -330,8 +340,12 @@ class Connections:
                     wire.limit(reply_seconds(wire, seconds))
                 sent += 1
                 if promise is not None and wire.run.has_conditions:
+                    seconds = timeout_seconds
+                    if waited:  # The WAIT must end well within the time that is left.
+                        left = max(until - now - TICK_SECONDS, MIN_WAIT_SECONDS)
+                        seconds = min(seconds, 2 * left)
                     lines, is_confirmed = ask_confirmed(
-                        wire, packed, script_calls, promise, timeout_seconds
+                        wire, packed, script_calls, promise, seconds
                     )
                     reply: Any = lines[0] if exchange is None else lines
                 elif exchange is None:  # This is the fast path of Wire.ask_lines() for one line.
@@ -478,12 +492,17 @@ class Connections:
         poll_seconds = POLL_SECONDS * max(1, len(self._waiting) / MAX_CONNECTIONS)
         if urgent:  # A healthy request returns its connection sooner than a handshake would end.
             poll_seconds = min(POLL_SECONDS, timeout_seconds / 10)
+        force_at = -math.inf if urgent else math.inf
+        if self._run is not None and self._run.replicas.short_at > -math.inf and not urgent:
+            force_at = patience.until - timeout_seconds / 2
+            poll_seconds = min(poll_seconds, timeout_seconds / 4)
         has_waited = False
         while (wire := self._take_idle(place.overdue_at)) is None:
             seconds = patience.next_sleep(poll_seconds)
             if has_waited and not seconds:
                 raise self._no_connection_error()
-            if self._begin_handshake(place, timeout_seconds, by_force=urgent and has_waited):
+            by_force = has_waited and now_seconds() >= force_at
+            if self._begin_handshake(place, timeout_seconds, by_force=by_force):
                 return self._open_in_background(place, patience)
             place.wakeup.wait(seconds)
             has_waited = True
@@ -589,6 +608,7 @@ class Connections:
         if wire.generation != self._generation:  # The connection leads to the former master.
             self.drop(wire)
             return self._open(known, until)
+        self._run = wire.run
         self._connector.failed_handshake.clear()
         self._callbacks.on_new()
         return wire

@@ -71,7 +71,10 @@ class Durability:
         self._runs: weakref.WeakValueDictionary[str, Run] = weakref.WeakValueDictionary()
         self._latest = Run("", self._new_replicas())
         self._sweep_cursor = str(secrets.randbits(32))
-        """It begins anywhere, or short-lived processes would all scan the same keys."""
+        """It begins anywhere, or short-lived processes would all scan the same keys.
+
+        For a made-up cursor, ``SCAN`` only promises not to crash. Later passes begin at 0.
+        """
         self.run_id: str = ""
         """The run that this client has seen last. A forked child takes over its parent's."""
         self.survey_at: float = math.inf

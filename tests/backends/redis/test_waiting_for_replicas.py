@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 import fencedlock
-from fencedlock._backends.redis import backend, confirmation, durability, replicas
+from fencedlock._backends.redis import backend, confirmation, connections, durability, replicas
 from fencedlock._backends.redis.info import Info
 from fencedlock._backends.redis.scripts import pack
 from fencedlock._base.handle import handle_of
@@ -127,6 +128,31 @@ def test_a_silent_replica_delays_grants_for_a_time_and_costs_no_lock(
     assert all(actor.do(lock.remaining) > 0 for lock in held)
     healthy.freeze()
     assert actor.take("lock", "y", timeout=0.3) is None
+
+
+def test_threads_that_wait_for_a_replica_fail_no_other_call(
+    own_server, follow, connect, monkeypatch
+):
+    monkeypatch.setattr(connections, "MAX_CONNECTIONS", 2)
+    master = own_server()
+    replica, _ = follow(master)
+    client = connect(master.url, ttl=600, socket_timeout=120)
+
+    def use(name):
+        with fencedlock.RLock(name, client=client):
+            pass
+
+    use("first")
+    replica.freeze()
+    assert not fencedlock.RLock("silent", client=client).acquire(timeout=1)
+    with ThreadPoolExecutor() as threads, master.client() as raw:
+        try:
+            for name in "abcd":
+                threads.submit(use, name)
+            eventually(lambda: raw.info()["blocked_clients"] >= 2)
+            assert fencedlock.RLock("x", client=client).acquire(timeout=4) is False
+        finally:
+            replica.thaw()
 
 
 def test_a_replica_that_joins_later_counts(own_server, follow, actor_of, monkeypatch):
