@@ -70,11 +70,7 @@ class Durability:
         self._is_alone = is_alone
         self._runs: weakref.WeakValueDictionary[str, Run] = weakref.WeakValueDictionary()
         self._latest = Run("", self._new_replicas())
-        self._sweep_cursor = str(secrets.randbits(32))
-        """It begins anywhere, or short-lived processes would all scan the same keys.
-
-        For a made-up cursor, ``SCAN`` only promises not to crash. Later passes begin at 0.
-        """
+        self._sweep_cursor = ""
         self.run_id: str = ""
         """The run that this client has seen last. A forked child takes over its parent's."""
         self.survey_at: float = math.inf
@@ -99,7 +95,10 @@ class Durability:
         if run.pins_holds:
             pattern = scan_pattern(self._settings.namespace, "")
             script = scripts_of(self._settings.token_memory_seconds).sweep
-            cursor = ask(script.pack("", self._sweep_cursor, pattern))
+            # The first pass begins anywhere, or short-lived processes would all scan the same keys.
+            # For a made-up cursor, SCAN only promises not to crash. Later passes begin at 0.
+            start = self._sweep_cursor or str(secrets.randbits(32))
+            cursor = ask(script.pack("", start, pattern))
             self._sweep_cursor = "0" if cursor is None else cursor.decode()
 
     def _survey(self, ask: Ask, *, has_looked_up_master: bool) -> Run:

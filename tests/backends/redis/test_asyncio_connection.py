@@ -563,8 +563,7 @@ def test_the_first_request_of_a_client_is_not_rejected_as_late(
     with fencedlock.FairLock(name, client=client):
         pass  # the scripts are loaded
     with server.client() as raw:
-        # On a young server, a durable client also runs a script that looks for a restart.
-        fresh = connect(server.url, durable=False)
+        fresh = connect(server.url)
 
         async def main() -> None:
             await _visit(FairLock(f"{name}/2", client=fresh))
@@ -575,6 +574,5 @@ def test_the_first_request_of_a_client_is_not_rejected_as_late(
 
 
 def _calls(raw: Any) -> int:
-    """Return the number of script calls that the server has received."""
-    stats = raw.info("commandstats")
-    return sum(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"] for name in ("eval", "evalsha"))
+    """Return the number of calls of loaded scripts. The check for a restart is not one of them."""
+    return int(raw.info("commandstats")["cmdstat_evalsha"]["calls"])

@@ -117,7 +117,8 @@ def test_short_lived_clients_together_scan_a_large_cache(kind, own_server, conne
             with connect(server.url) as client:
                 client.ping()
                 client._state.backend._survey()
-            return -1 not in map(raw.ttl, dead)
+            # One step covers a fifth of the keys. The very first keys need a lucky cursor.
+            return [*map(raw.ttl, dead)].count(-1) < 10
 
         assert any(is_swept_after_another_client() for _ in range(300))
 
