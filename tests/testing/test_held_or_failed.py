@@ -390,7 +390,7 @@ def pytest_runtest_protocol(item):
 
 
 def test_the_check_costs_at_most_one_request_for_each_resource(
-    suite: Suite, own_server: Callable[[], LockServer]
+    suite: Suite, own_server: Callable[..., LockServer]
 ) -> None:
     (suite.folder / "conftest.py").write_text(COUNT_REQUESTS)
     code = """
@@ -425,7 +425,8 @@ def test_the_check_costs_at_most_one_request_for_each_resource(
         def test_unmarked_with_value(): pass
         def test_end(): pass
         """
-    suite.url = f"{own_server().url}?ttl=3600"  # so that the heartbeat sends nothing
+    server = own_server(appendonly="yes")  # so that new connections do not look for a restart
+    suite.url = f"{server.url}?ttl=3600"  # so that the heartbeat sends nothing
     assert " 13 passed in" in suite.run("", code)
     requests = dict(note.removeprefix("test_").split(":") for note in suite.notes())
     acquire = release = check = 1
