@@ -43,7 +43,10 @@ class Promise(Enum):
     HAND_OFF = auto()
     """A grant that a keepalive finds. It is always withheld, so that the waiter polls."""
     LEASE = auto()
-    """A successor, a floor or a longer lease. It fails only for a lack of ``min_replicas``."""
+    """A successor, a floor or a longer lease.
+
+    Without ``min_replicas``, it counts even if it is unconfirmed, except for an overdue renewal.
+    """
     TIMELY_RENEWAL = auto()
     """Like ``LEASE``, but it does not wait if that would delay other renewals too much."""
 

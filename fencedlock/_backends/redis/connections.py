@@ -377,7 +377,8 @@ class Connections:
                 if not is_confirmed and is_worth_repeating(reply, until, timeout_seconds):
                     self.progress.responded()
                     now = now_seconds()
-                    is_confirmed = waited = True
+                    is_confirmed = True
+                    waited = True
                     continue
                 if type(reply) is bytes or by_text or not lacks_script(reply):
                     return reply, sent
@@ -493,7 +494,7 @@ class Connections:
         if urgent:  # A healthy request returns its connection sooner than a handshake would end.
             poll_seconds = min(POLL_SECONDS, timeout_seconds / 10)
         force_at = -math.inf if urgent else math.inf
-        if self._run is not None and self._run.replicas.short_at > -math.inf and not urgent:
+        if self._run is not None and self._run.replicas.are_short and not urgent:
             force_at = patience.until - timeout_seconds / 2
             poll_seconds = min(poll_seconds, timeout_seconds / 4)
         has_waited = False

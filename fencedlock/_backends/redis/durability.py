@@ -16,6 +16,7 @@ from fencedlock._backends.redis.info import Info
 from fencedlock._backends.redis.replicas import Replicas
 from fencedlock._backends.redis.runs import Run
 from fencedlock._backends.redis.scripts import (
+    Script,
     bulks,
     pack,
     scan_pattern,
@@ -90,16 +91,16 @@ class Durability:
         return self._survey(ask, has_looked_up_master=True)
 
     def survey_again(self, ask: Ask) -> None:
-        """Repeat the survey. If the server evicts keys, also look for those of dead holders."""
-        run = self._survey(ask, has_looked_up_master=False)
-        if run.pins_holds:
-            pattern = scan_pattern(self._settings.namespace, "")
-            script = scripts_of(self._settings.token_memory_seconds).sweep
-            # The first pass begins anywhere, or short-lived processes would all scan the same keys.
-            # For a made-up cursor, SCAN only promises not to crash. Later passes begin at 0.
-            start = self._sweep_cursor or str(secrets.randbits(32))
-            cursor = ask(script.pack("", start, pattern))
-            self._sweep_cursor = "0" if cursor is None else cursor.decode()
+        """Repeat the survey on a connection that is already open."""
+        self._survey(ask, has_looked_up_master=False)
+
+    def sweep(self, ask: Ask, script: Script) -> None:
+        """Look through the next part of the keys for those of dead holders. See lua/sweep.lua."""
+        # The first pass begins anywhere, or short-lived processes would all scan the same keys.
+        # For a made-up cursor, SCAN only promises not to crash. Later passes begin at 0.
+        start = self._sweep_cursor or str(secrets.randbits(32))
+        cursor = ask(script.pack("", start, scan_pattern(self._settings.namespace, "")))
+        self._sweep_cursor = "0" if cursor is None else cursor.decode()
 
     def _survey(self, ask: Ask, *, has_looked_up_master: bool) -> Run:
         info = Info(ask(pack("INFO")))
@@ -129,7 +130,6 @@ class Durability:
 
     def _check_eviction(self, run: Run, policy: str) -> None:
         if policy.startswith("volatile"):
-            run.pins_holds = True
             self._on_evicts()
         if not policy.startswith("allkeys"):
             run.fault = ""

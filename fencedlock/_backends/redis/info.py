@@ -26,8 +26,8 @@ class Info(dict[str, str]):
     @property
     def started_us(self) -> int:
         """The server's time at the beginning of the second in which it started, or else 0."""
-        now_seconds = int(self.get("server_time_usec", 0)) // 10**6
-        return max(0, now_seconds - int(self["uptime_in_seconds"])) * 10**6
+        server_seconds = int(self.get("server_time_usec", 0)) // 10**6
+        return max(0, server_seconds - int(self["uptime_in_seconds"])) * 10**6
 
     @property
     def eviction_policy(self) -> str:

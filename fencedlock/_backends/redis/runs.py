@@ -38,8 +38,6 @@ class Run:
         """The local time by which the holders from before a restart have stopped, or 0."""
         self.fault: str = ""
         """Why no grant counts, or empty."""
-        self.pins_holds: bool = False
-        """True if the server evicts the keys that have a TTL. See lua/pinned.lua."""
 
     @property
     def has_conditions(self) -> bool:

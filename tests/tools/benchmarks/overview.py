@@ -21,7 +21,7 @@ from tests.tools.benchmarks import handoff
 from tests.tools.benchmarks.contestants import CONTESTANTS, Addresses
 from tests.tools.benchmarks.cpu import on_one_cpu
 from tests.tools.benchmarks.peers import installed
-from tests.tools.benchmarks.runs import describe_run
+from tests.tools.benchmarks.runs import publish
 from tests.tools.benchmarks.servers import new_postgresql, new_server
 from tests.tools.benchmarks.tables import Table
 
@@ -118,11 +118,7 @@ def main() -> None:
     table = measure(options.rounds, options.seconds)
     table.show()
     if options.report:
-        table.save(options.report)
-        command = [*parser.prog.split(), "--rounds", str(options.rounds)]
-        command += ["--seconds", f"{options.seconds:g}", "--report", "docs/speed"]
-        description = describe_run(command, ["redis", "etcd", "postgresql"])
-        (options.report / "overview-run.txt").write_text(description)
+        publish(table, parser.prog, options, ["redis", "etcd", "postgresql"])
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ import fencedlock.asyncio
 from tests.support.servers import wait_for_replicas
 from tests.tools.benchmarks import handoff
 from tests.tools.benchmarks.contestants import LEASE_SECONDS
-from tests.tools.benchmarks.runs import describe_run
+from tests.tools.benchmarks.runs import publish
 from tests.tools.benchmarks.servers import new_server
 from tests.tools.benchmarks.tables import Table, median_cell, ratio
 
@@ -121,10 +121,7 @@ def main():
     table = measure(options.rounds, options.seconds)
     table.show()
     if options.report:
-        table.save(options.report)
-        command = [*parser.prog.split(), "--rounds", str(options.rounds)]
-        command += ["--seconds", f"{options.seconds:g}", "--report", "docs/speed"]
-        (options.report / "replica-run.txt").write_text(describe_run(command, ["redis"]))
+        publish(table, parser.prog, options, ["redis"])
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import os
 import platform
 import shlex
 import subprocess
+from argparse import Namespace
 from collections.abc import Iterable
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
@@ -15,6 +16,7 @@ from tests.support.postgresql_programs import find_postgresql
 from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import any_redis_server, find_redis_server
 from tests.tools.benchmarks.peers import MODULES
+from tests.tools.benchmarks.tables import Table
 
 
 def describe_run(command: list[str], families: Iterable[str], packages: Iterable[str] = ()) -> str:
@@ -27,6 +29,14 @@ def describe_run(command: list[str], families: Iterable[str], packages: Iterable
         with suppress(PackageNotFoundError):
             facts.append(f"{package} {version(package)}")
     return f"``{shlex.join(command)}``\n\n{'; '.join(facts)}\n"
+
+
+def publish(table: Table, program: str, options: Namespace, families: Iterable[str]) -> None:
+    """Write a table into the folder of ``--report``, with the description of its run."""
+    table.save(options.report)
+    command = [*program.split(), "--rounds", str(options.rounds)]
+    command += ["--seconds", f"{options.seconds:g}", "--report", "docs/speed"]
+    (options.report / f"{table.name}-run.txt").write_text(describe_run(command, families))
 
 
 def _program(family: str) -> str:
