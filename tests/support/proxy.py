@@ -21,10 +21,15 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib.resources import files
 from queue import SimpleQueue
 
 from fencedlock._backends.redis.scripts import Script, scripts_of
 from tests.support import injection
+
+SURVEY_HEADING = (
+    (files("fencedlock") / "_backends/redis/lua/restarted.lua").read_bytes().splitlines()[0]
+)
 
 LOSE_REPLY = "lose reply"
 LOSE_REPLY_AND_CUT = "lose reply and cut"
@@ -80,8 +85,11 @@ class Proxy:
 
     @staticmethod
     def is_operation(request: bytes) -> bool:
-        """Return True if the request is a call of any script."""
-        return b"EVAL" in request
+        """Return True if the request is a call of any script but the survey's.
+
+        Any new connection may survey the server, and would take a fate meant for a lock's request.
+        """
+        return b"EVAL" in request and SURVEY_HEADING not in request
 
     def close(self) -> None:
         hang_up(self._listener)
