@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
+from fencedlock import BackendUnavailableError
 from fencedlock._core.failures import has_reason, timed_out
 from fencedlock._core.retries import (
     GRACE_SECONDS,
@@ -104,16 +105,16 @@ def test_a_timeout_is_blamed_on_the_process_only_if_callers_wait_for_the_cpu(
 @pytest.mark.parametrize(
     ("timeout_seconds", "is_busy", "responds", "timeouts"),
     [
-        (0.1, False, False, [0.5]),
-        (0.1, False, True, [0.5, 0.5]),
+        (0.1, False, False, [0.5, GRACE_SECONDS]),
+        (0.1, False, True, [0.5, 0.5, GRACE_SECONDS]),
         (0.1, True, False, [0.5, 1]),
         (0.1, True, True, [0.5, 1, 2]),
-        (1, False, False, [1]),
-        (1, False, True, [1, GRACE_SECONDS]),
+        (1, False, False, [1, GRACE_SECONDS]),
+        (1, False, True, [1, GRACE_SECONDS, GRACE_SECONDS]),
         (1, True, False, [1, 1]),
         (1, True, True, [1, 1, 2]),
-        (math.inf, False, True, [USUAL_SECONDS]),
-        (math.inf, True, True, [USUAL_SECONDS, USUAL_SECONDS]),
+        (math.inf, False, False, [USUAL_SECONDS, 1]),
+        (math.inf, True, True, [USUAL_SECONDS, 1]),
     ],
 )
 def test_the_requests_of_a_call_until_one_counts_as_a_failure(
@@ -140,11 +141,28 @@ def test_the_requests_of_a_call_until_one_counts_as_a_failure(
     assert found == timeouts
 
 
-@pytest.mark.parametrize(("due_at", "is_repeated"), [(0.5, True), (GRACE_SECONDS + 0.1, False)])
+@pytest.mark.parametrize(("due_at", "is_only_slow"), [(0.5, True), (GRACE_SECONDS + 0.1, False)])
 def test_the_time_by_which_a_caller_notices_its_timeout_late_does_not_count(
-    due_at: float, is_repeated: bool
+    due_at: float, is_only_slow: bool
 ) -> None:
     """A task on Redis is in no queue, so nothing else shows that its loop was busy."""
     retries = Retries(TimeRule(Stalls(), OUTAGE_SECONDS), 0.0, USUAL_SECONDS)
     attempt = Attempt(0.0, due_at, ended_at=1.3)
-    assert retries.excuse(timed_out("no response"), attempt, responded_at=1.3) is is_repeated
+    assert retries.excuse(timed_out("no response"), attempt, responded_at=1.3)
+    # Only a call whose server was merely slow still has the repeat for its first silence.
+    assert retries.excuse(timed_out("no response"), Attempt(1.3, 1, 2.3), 0.0) is is_only_slow
+
+
+@pytest.mark.parametrize("pause_seconds", [0.5, 0.55, 0.97, 1.25, 5, 1000])
+def test_a_first_silence_is_checked_once_however_long_the_pause(pause_seconds: float) -> None:
+    retries = Retries(TimeRule(Stalls(), OUTAGE_SECONDS), 0.2, USUAL_SECONDS)
+    assert retries.excuse(timed_out("no response"), Attempt(0, 0.5, pause_seconds), -1.0)
+    seconds = retries.next_seconds(pause_seconds)
+    assert MIN_REQUEST_SECONDS <= seconds <= 1
+    check = Attempt(pause_seconds, seconds, pause_seconds + seconds)
+    assert not retries.excuse(timed_out("no response"), check, -1.0)
+
+
+def test_a_quick_failure_is_no_silence() -> None:
+    retries = Retries(TimeRule(Stalls(), OUTAGE_SECONDS), 0.2, USUAL_SECONDS)
+    assert not retries.excuse(BackendUnavailableError("refused"), Attempt(0, 0.5, 0.01), -1.0)

@@ -70,11 +70,14 @@ def test_a_small_rush_serves_each_customer_with_both_locks() -> None:
     assert output.splitlines() == ["0 of 3", "0 of 3"]
 
 
-@pytest.mark.slow
-@pytest.mark.alone
+OTHER_RUSHES = [
+    pytest.param(family, marks=[pytest.mark.slow, pytest.mark.alone])
+    for family in ("postgresql", "etcd", "sentinel", "cluster", "quorum")
+]
+
+
 @pytest.mark.usefixtures("_web_server")
-@pytest.mark.parametrize("family", ["redis", "postgresql", "etcd", "sentinel", "cluster", "quorum"])
+@pytest.mark.parametrize("family", ["redis", *OTHER_RUSHES])
 def test_no_request_of_a_full_rush_fails(family: str) -> None:
-    """The worker needs a whole core. Decision 42 describes how it can fail with less."""
     command = [sys.executable, "-c", FULL_RUSH, family]
     assert subprocess.check_output(command, cwd=ROOT, text=True).strip() == "{None}"

@@ -153,9 +153,9 @@ class TestExplanation:
     def test_a_long_wait_in_a_queue_is_no_stall(self) -> None:
         error = timed_out("no response")
         attempt = Attempt(asked_at=0, timeout_seconds=1, ended_at=9)
-        assert Stalls().has_hit(error, attempt)
+        assert attempt.due_at(error) == 1
         record_deadline(error, 9)
-        assert not Stalls().has_hit(error, attempt)
+        assert attempt.due_at(error) == 9
 
     def test_it_takes_late_wake_ups_at_two_times_to_show_an_overload(self) -> None:
         stalls = Stalls()
