@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 import itertools
-import weakref
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable
@@ -22,7 +21,7 @@ from fencedlock._core.claims import Claim, Hold
 from fencedlock._platform.clock import now_seconds, unix_seconds
 from fencedlock._platform.log import logger
 from fencedlock._platform.state_mutex import STATE_MUTEX
-from fencedlock._platform.threads import Worker
+from fencedlock._platform.threads import SharedWeakSet, Worker
 from fencedlock._platform.wakeup import Wakeup
 
 BOUNDS: tuple[float, ...] = tuple(2.0**power for power in range(-14, 12, 2))
@@ -169,7 +168,7 @@ class _Histogram:
 
 
 class Recorder:
-    """Records the statistics of one client. Any thread may report to it.
+    """Records the statistics of one client, or of successive default clients, from any thread.
 
     The counters and histograms are changed under ``STATE_MUTEX``.
     """
@@ -178,10 +177,19 @@ class Recorder:
         self.groups: tuple[str, ...] = groups
         self.public: Statistics = Statistics(self)
         """The view of this recorder that users get."""
-        self._client = weakref.ref(client)
+        self._clients = SharedWeakSet([client])
+        self._outlives_clients = False
         self._group_of = lru_cache(CACHED_NAMES)(partial(_first_match, groups))
         self._observers: list[Callable[[Event], object]] = []
         self.reset()
+
+    def outlive_clients(self) -> None:
+        """Go on calling the observers after the clients have ended, because another may follow."""
+        self._outlives_clients = True
+
+    def add_client(self, client: Observed) -> None:
+        """Include the holds and the waiters of a further client in the gauges."""
+        self._clients.add(client)
 
     def reset(self) -> None:
         """Start counting from zero, as a forked child must."""
@@ -280,8 +288,7 @@ class Recorder:
         """Return the gauges. Labels that were ``seen`` earlier get a sample even if it is 0."""
         held: Counter[_Labels] = Counter()
         wait_ages: defaultdict[_Labels, list[float]] = defaultdict(list)
-        client = self._client()
-        if client is not None:
+        for client in self._clients:
             now = now_seconds()
             held.update([self._labels(hold.claim) for hold in client.active_holds()])
             for claim in client.registered_claims():
@@ -319,7 +326,7 @@ class Recorder:
             self._worker.start()
 
     def _call_observers(self) -> None:
-        while not (self._is_client_gone() and self._events.empty()):
+        while not (self._has_ended() and self._events.empty()):
             if self._events.empty():
                 self._wakeup.wait(1.0)
                 continue
@@ -331,9 +338,8 @@ class Recorder:
                     logger.exception("a statistics observer raised an exception")
                     self.count("observer_errors", event.lock)
 
-    def _is_client_gone(self) -> bool:
-        client = self._client()
-        return client is None or client.is_ending
+    def _has_ended(self) -> bool:
+        return not self._outlives_clients and all(each.is_ending for each in self._clients)
 
 
 def _first_match(patterns: tuple[str, ...], name: str) -> str:

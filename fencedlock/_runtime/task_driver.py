@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, NoReturn
@@ -12,11 +13,13 @@ from fencedlock._core.claims import KEPT, Claim, Hold, Owner
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import ClaimResponse
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.process import finalizing_error
 from fencedlock._runtime.acquiring import (
     Acquisition,
     exit_error,
     let_callers_leases_expire,
     log_holder,
+    raise_if_client_closed,
 )
 from fencedlock._runtime.client_state import ClientState
 from fencedlock._runtime.deadlocks import raise_if_held_by_thread_of_loop
@@ -46,7 +49,7 @@ from fencedlock._runtime.withdrawing import (
     withdraw_later,
     withdraw_seconds,
 )
-from fencedlock.errors import NotOwnedError
+from fencedlock.errors import ConfigurationError, NotOwnedError
 
 # Looking up a member of an enum is slow, and every release needs these.
 _HELD = LeaseState.HELD
@@ -61,7 +64,8 @@ def acquire(
 
     For the arguments, see :class:`Acquisition`.
     """
-    record.state.raise_if_ending()
+    if sys.is_finalizing():
+        raise finalizing_error(record.entry.name)
     raise_if_no_task(record.entry.name)
     return TaskAcquisition(record, owner, timeout_seconds, detached).run()
 
@@ -75,7 +79,11 @@ class TaskAcquisition(Acquisition):
         self, record: HandleRecord, owner: Owner, timeout_seconds: float, detached: str
     ) -> None:
         super().__init__(record, owner, timeout_seconds, detached)
-        self._session = session_of(record.state)
+        try:
+            self._session = session_of(record.state)
+        except ConfigurationError:  # The client has ended during this call.
+            raise_if_client_closed(record.state, record.entry.name)
+            raise
         self.session_id = self._session.client_id
         self.loop = self._session.loop_reference
 

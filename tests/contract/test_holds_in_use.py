@@ -7,9 +7,10 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -18,6 +19,8 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock import AcquireCancelledError, Client, ConfigurationError
 from fencedlock._base.handle import handle_of
+from fencedlock._client import selector
+from fencedlock._client.default import existing_default_client
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.claims import Claim
 from fencedlock._runtime import lifecycle
@@ -25,8 +28,9 @@ from fencedlock._runtime.acquiring import Acquisition
 from tests.support.actors import NewActor
 from tests.support.fixture_types import Connect
 from tests.support.logs import messages_except_pauses
+from tests.support.proxy import LOSE
 from tests.support.servers import LockServer
-from tests.support.waiting import eventually, is_free, wait_for_heartbeat
+from tests.support.waiting import collect_garbage, eventually, is_free, wait_for_heartbeat
 
 STILL_HELD = "the client was closed, but these locks stay held until they are released: "
 SHARED_LOCKS = pytest.mark.needs(Feature.SHARED_LOCKS)
@@ -284,6 +288,108 @@ def test_leases_are_renewed_while_close_withdraws_waiters(
     kept.release()
 
 
+# --- releases that need several attempts
+
+
+@pytest.mark.not_in_memory
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_release_after_close_is_retried_and_its_loss_is_reported(
+    is_lost: bool, backend: LockServer, connect: Connect, proxy: Any, client: Client, name: str
+) -> None:
+    link = proxy(backend)
+    losses: list[str] = []
+    leaving = connect(link.url, ttl=600, socket_timeout=2, outage_timeout=1)
+    lock = fencedlock.Lock(name, client=leaving, on_lost=lambda _, reason: losses.append(reason))
+    lock.acquire()
+    hold = handle_of(lock).own_hold()
+    leaving.close()
+    link.rule = lambda _request: LOSE
+    lock.release()
+    sent = hold.releases_sent
+    eventually(lambda: hold.releases_sent > sent + 2 or leaving._state.is_ending)
+    assert not leaving._state.is_ending
+    if is_lost:
+        assert client.force_release(name)
+    link.rule = lambda _request: None
+    wait_until_ended(leaving)
+    assert not client.inspect(name).locked
+    eventually(lambda: len(losses) == is_lost)
+
+
+@pytest.mark.server_independent
+def test_garbage_collection_does_not_end_a_closed_client_that_is_retrying(
+    backend: LockServer, name: str
+) -> None:
+    leaving = fencedlock.connect(backend.url)
+    state = leaving._state
+    is_done = threading.Event()
+
+    def retry(_seconds: float) -> None:
+        if not is_done.is_set():
+            raise fencedlock.BackendUnavailableError("no response")
+
+    with fencedlock.RLock(name, client=leaving):
+        leaving.close()
+        state.scheduler.clean_up("a release", retry, lambda: float("inf"))
+    reference = weakref.ref(leaving)
+    del leaving
+    eventually(lambda: collect_garbage() or reference() is None)
+    assert not state.is_ending
+    is_done.set()
+    eventually(lambda: state.has_ended)
+
+
+# --- close() in an event loop
+
+
+@SHARED_LOCKS
+def test_close_in_a_loop_does_not_strand_a_writer_that_is_getting_the_read_lock(
+    backend: LockServer, connect: Connect, client: Client, name: str
+) -> None:
+    leaving = connect(backend.url, ttl=60)
+
+    async def main() -> None:
+        both = fencedlock.asyncio.RWLock(name, client=leaving)
+        async with both.write:
+            asyncio.get_running_loop().call_soon(leaving.close)
+            async with both.read:
+                await asyncio.sleep(0)
+                assert leaving.closed
+
+    asyncio.run(main())
+    wait_until_ended(leaving)
+    assert not client.inspect(name).locked
+
+
+@pytest.mark.parametrize("holds_another", [False, True])
+def test_close_in_a_loop_completes_a_release_without_a_warning(
+    holds_another: bool,
+    backend: LockServer,
+    connect: Connect,
+    client: Client,
+    name: str,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    leaving = connect(backend.url, ttl=60)
+
+    async def main() -> None:
+        lock = fencedlock.asyncio.Lock(name, client=leaving)
+        other = fencedlock.asyncio.Lock(f"{name}/other", client=leaving)
+        if holds_another:
+            await other.acquire()
+        await lock.acquire()
+        releasing = lock.release()
+        leaving.close()
+        await releasing
+        if holds_another:
+            await other.release()
+
+    asyncio.run(main())
+    wait_until_ended(leaving)
+    assert not client.inspect(name).locked
+    assert "not confirmed" not in caplog.text
+
+
 # --- leaders
 
 
@@ -391,8 +497,9 @@ def test_a_new_candidate_follows_a_slow_leader_of_the_closed_default_client(
 
 
 @pytest.mark.server_independent
+@pytest.mark.parametrize("configures_again", [False, True])
 def test_closing_the_new_default_client_also_stops_the_late_callers_of_the_old_one(
-    default: Client, name: str
+    configures_again: bool, default: Client, backend: LockServer, name: str
 ) -> None:
     leads = threading.Event()
 
@@ -403,6 +510,8 @@ def test_closing_the_new_default_client_also_stops_the_late_callers_of_the_old_o
     with ThreadPoolExecutor(2) as threads, fencedlock.RLock(f"{name}/busy"):
         with fencedlock.Election(name).campaign():
             default.close()
+            if configures_again:
+                fencedlock.configure(backend.url, ttl=60)
             running = threads.submit(fencedlock.Election(name).run, lead)
             waiting = threads.submit(fencedlock.RLock(f"{name}/busy").acquire)
             eventually(
@@ -416,40 +525,95 @@ def test_closing_the_new_default_client_also_stops_the_late_callers_of_the_old_o
     wait_until_ended(default)
 
 
+@pytest.mark.server_independent
+@pytest.mark.parametrize("kind", ["thread", "task"])
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_call_that_has_chosen_the_default_client_just_before_its_end_is_cancelled(
+    kind: str, is_new: bool, default: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = fencedlock.Lock(name) if kind == "thread" else fencedlock.asyncio.Lock(name)
+    if not is_new:
+        handle_of(lock).bind()
+    default.close()
+    monkeypatch.setattr(selector, "default_client", lambda: default)
+
+    async def acquire_in_task() -> None:
+        await lock.acquire()
+
+    with pytest.raises(AcquireCancelledError, match="its client was closed"):
+        lock.acquire() if kind == "thread" else asyncio.run(acquire_in_task())
+
+
+@pytest.mark.server_independent
+def test_default_clients_that_have_ended_are_collected(default: Client, name: str) -> None:
+    """Each client is closed while it holds a lock, which it releases in the time of the next."""
+    clients: weakref.WeakSet[Client] = weakref.WeakSet()
+    earlier = None
+    for number in range(10):
+        lock = fencedlock.Lock(f"{name}/{number}")
+        lock.acquire()
+        clients.add(fencedlock.default_client())
+        if earlier is not None:
+            earlier.release()
+        fencedlock.default_client().close()
+        earlier = lock
+    lock.release()
+    del lock, earlier
+    eventually(lambda: collect_garbage() or set(clients) <= {default, existing_default_client()})
+
+
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("closes", [20, pytest.param(200, marks=pytest.mark.slow)])
 def test_closing_the_default_client_under_working_threads_causes_no_overlap(
     closes: int, default: Client, client: Client, name: str
 ) -> None:
+    """Six threads and six tasks share three locks. The only error is a cancelled wait."""
     inside = {f"{name}/{number}": threading.Lock() for number in range(3)}
     overlaps: list[str] = []
     turns: list[str] = []
     stop = threading.Event()
 
+    @contextmanager
+    def watched(lock_name: str) -> Iterator[None]:
+        is_alone = inside[lock_name].acquire(blocking=False)
+        yield
+        if is_alone:
+            inside[lock_name].release()
+        else:
+            overlaps.append(lock_name)
+        turns.append(lock_name)
+
     def work(lock_name: str) -> None:
         while not stop.is_set():
-            with suppress(AcquireCancelledError, ConfigurationError), fencedlock.RLock(lock_name):
-                if inside[lock_name].acquire(blocking=False):
-                    time.sleep(0.005)  # stands for the work
-                    inside[lock_name].release()
-                else:
-                    overlaps.append(lock_name)
-                turns.append(lock_name)
-            time.sleep(0.005)  # so that names become idle, and move to the new client
+            with suppress(AcquireCancelledError), fencedlock.RLock(lock_name), watched(lock_name):
+                time.sleep(0.005)  # stands for the work
+            time.sleep(0.02)  # so that names become idle, and move to the new client
 
-    closed = []
-    with ThreadPoolExecutor(6) as threads:
+    async def work_in_task(lock_name: str) -> None:
+        while not stop.is_set():
+            with suppress(AcquireCancelledError):
+                async with fencedlock.asyncio.RLock(lock_name):
+                    with watched(lock_name):
+                        await asyncio.sleep(0.005)
+            await asyncio.sleep(0.02)
+
+    async def work_in_tasks() -> None:
+        await asyncio.gather(*map(work_in_task, 2 * list(inside)))
+
+    states: weakref.WeakSet[Any] = weakref.WeakSet()
+    with ThreadPoolExecutor(7) as threads:
         workers = [threads.submit(work, each) for each in 2 * list(inside)]
+        workers.append(threads.submit(asyncio.run, work_in_tasks()))
         try:
             for _ in range(closes):
                 turns.clear()
                 eventually(lambda: len(turns) >= 6 or any(each.done() for each in workers))
-                closed.append(fencedlock.default_client())
-                closed[-1].close()
+                states.add(fencedlock.default_client()._state)
+                fencedlock.default_client().close()
         finally:
             stop.set()
-    assert [each.exception() for each in workers] == 6 * [None]
+    assert [each.exception() for each in workers] == 7 * [None]
     assert overlaps == []
-    for each in closed:
-        wait_until_ended(each)
+    eventually(lambda: all(each.has_ended for each in states))
+    eventually(lambda: collect_garbage() or len(states) <= 3)
     eventually(lambda: all(is_free(client, each) for each in inside))

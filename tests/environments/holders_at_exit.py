@@ -9,10 +9,12 @@ import asyncio
 import atexit
 import logging
 import multiprocessing
+import multiprocessing.util
 import os
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 # These run after the exit handler of fencedlock, so they are registered before its import.
@@ -216,6 +218,32 @@ def _start_holders(url: str, name: str, daemon: bool) -> None:
 
     if not daemon:
         threading.Thread(target=direct).start()
+
+
+def joining_child(url: str, name: str) -> None:
+    """A child has had many clients, and ends with an idle pool and a thread that joins the rest."""
+    process = multiprocessing.get_context("fork").Process(target=_join_all, args=(url, name))
+    process.start()
+    process.join()
+    sys.exit(process.exitcode)
+
+
+def _join_all(url: str, name: str) -> None:
+    for _ in range(10):
+        with fencedlock.connect(url) as client, fencedlock.RLock(name, client=client):
+            pass
+    fencedlock.RLock(name, client=fencedlock.connect(url, ttl=600)).acquire()
+    kept.append(ThreadPoolExecutor(1))
+    kept[-1].submit(int).result()
+    say(f"hooks: {len(multiprocessing.util._finalizer_registry)}")
+
+    def join_others() -> None:
+        threading.main_thread().join()
+        for thread in threading.enumerate():
+            if not thread.daemon and thread is not threading.current_thread():
+                thread.join()
+
+    threading.Thread(target=join_others).start()
 
 
 def finalized(url: str, name: str) -> None:

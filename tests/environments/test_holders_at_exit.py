@@ -109,6 +109,16 @@ def test_a_multiprocessing_child_leaves_the_locks_of_daemon_threads_with_one_war
     assert not is_abandoned(client, f"{name}/own")
 
 
+@pytest.mark.parametrize("family", ["redis"])
+def test_a_child_has_one_hook_for_all_clients_and_ends_if_a_thread_joins_all_others(
+    url: str, client: fencedlock.Client, program: Start, name: str
+) -> None:
+    running = program("holders_at_exit", "joining_child", url, name)
+    running.expect("hooks: 1")
+    running.end()
+    assert not client.inspect(name).locked
+
+
 @pytest.mark.slow
 def test_an_exit_handler_gets_the_lock_of_a_daemon_thread_that_the_exit_has_stopped(
     url: str, program: Start, name: str

@@ -90,6 +90,30 @@ def test_an_observer_that_blocks_and_raises_does_not_affect_locks(
     assert total(client, "lost") == 0
 
 
+@pytest.mark.parametrize("change", ["close", "configure"])
+def test_the_metrics_of_the_default_client_include_the_holds_of_a_former_one(
+    change: str, name: str
+) -> None:
+    from prometheus_client import CollectorRegistry
+
+    from fencedlock.contrib.prometheus import Collector
+
+    first = fencedlock.configure("memory://")
+    registry = CollectorRegistry()
+    registry.register(Collector())
+    lock = fencedlock.RLock(name)
+    lock.acquire()
+    first.close() if change == "close" else fencedlock.configure("memory://")
+    with fencedlock.default_client() as second, fencedlock.RLock(f"{name}/other"):
+        assert second is not first
+        assert registry.get_sample_value("fencedlock_held", {"kind": "lock", "group": "other"}) == 2
+        second.force_release(name)
+        with pytest.raises(fencedlock.LockLostError):
+            lock.release()
+    assert registry.get_sample_value("fencedlock_lost_total", {"group": "other"}) == 1
+    first.close()
+
+
 def test_opentelemetry_gets_counters_and_a_span_for_a_wait(client: Client, name: str) -> None:
     from opentelemetry.sdk.metrics import MeterProvider
     from opentelemetry.sdk.metrics.export import InMemoryMetricReader
