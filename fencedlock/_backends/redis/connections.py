@@ -220,6 +220,17 @@ class Connections:
             raise self.refusal(reply) from reply
         return reply
 
+    def ask_each(self, commands: list[bytes], timeout_seconds: float) -> list[Any]:
+        """Like :meth:`ask`, for several packed commands in one round trip."""
+        refusal = self._connector.exceptions.ResponseError
+        exchange = partial(Wire.ask_each, count=len(commands), refusal=refusal)
+        packed = b"".join(commands)
+        replies, _ = self.execute(packed, timeout_seconds, now_seconds(), exchange=exchange)
+        for reply in replies:
+            if isinstance(reply, Exception):
+                raise self.refusal(reply) from reply
+        return list(replies)
+
     def ask_if_known(self, packed: bytes, timeout_seconds: float) -> Any:
         """Like :meth:`ask`, but return None if the command is forbidden or unknown."""
         try:

@@ -300,6 +300,18 @@ class Wire:
         self._connection.send_packed_command([packed], check_health=False)
         return self._connection.read_response(disable_decoding=True)
 
+    def ask_each(self, packed: bytes, count: int, refusal: type[Exception]) -> list[Any]:
+        """Like :meth:`ask`, for ``count`` commands. An error reply takes its command's place."""
+        socket_of(self._connection).allow(self.timeout_seconds)
+        self._connection.send_packed_command([packed], check_health=False)
+        replies: list[Any] = []
+        for _ in range(count):
+            try:
+                replies.append(self._connection.read_response(disable_decoding=True))
+            except refusal as error:
+                replies.append(error)
+        return replies
+
     def close(self) -> None:
         """Close the connection. A reply that has not arrived yet is lost."""
         self._connection.disconnect()

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import fencedlock
+from fencedlock._backends.redis.quorum import inspecting
 from fencedlock._backends.redis.quorum import lock as quorum_lock
 from tests.backends.redis.redis_helpers import has_all, url_of
 from tests.support.any_server import make_server
@@ -200,9 +201,8 @@ def test_a_quorum_lock_stays_exclusive_when_one_clock_jumps_forward(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A second server has lost the hold too, so a competitor can get a majority of the servers."""
-    monkeypatch.setattr(
-        quorum_lock, "STRAGGLER_SECONDS", 5
-    )  # a slower server counts as a failed one
+    for module in quorum_lock, inspecting:  # A slower server counts as a failed one.
+        monkeypatch.setattr(module, "STRAGGLER_SECONDS", 5)
     if late:  # as if the last response had come long after the one that names the holder
         monkeypatch.setattr("fencedlock._backends.redis.quorum.votes.BUSY_SECONDS", 0.0)
     others = [own_server() for _ in range(2)]
