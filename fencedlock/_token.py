@@ -11,6 +11,15 @@ from urllib.parse import quote, unquote
 MAX_TOKEN = 2**63 - 1
 """The highest value of a token: the highest number that a BIGINT holds."""
 
+MAX_TOKEN_CHARACTERS = 16_384
+"""The longest text of a token. It has room for the longest name, with each byte percent-encoded."""
+
+MAX_EXCERPT_CHARACTERS = 120
+
+_BEFORE_PASSWORD = (
+    re.compile(r"\A(?>.*?://)(?=.*@)", re.DOTALL),
+    re.compile(r"""(password|pwd)(=|['"]:)""", re.IGNORECASE),
+)
 _TEXT_FORM = re.compile(r"([0-9]{1,19})@((?:[A-Za-z0-9_.~/:#-]|%[0-9A-Fa-f]{2})+)")
 _SLOT_NAME = re.compile(r"(.*)#slot(0|[1-9][0-9]{0,17})", re.DOTALL)
 
@@ -30,6 +39,21 @@ def plain_str(text: str) -> str:
     Formatting and database drivers can turn such an instance into a different text.
     """
     return str.__str__(text) if issubclass(type(text), str) else str(text)  # or a lazy proxy
+
+
+def excerpt(value: object) -> str:
+    """Return the ``repr()`` of a user's value for an error message, or only its start.
+
+    The text ends early if it is long, and where a password may begin, because the value may be a
+    URL or a client that was passed in the wrong place.
+    """
+    try:
+        text = repr(value)
+    except ValueError:  # Python does not print an int with thousands of digits.
+        return f"a huge {type(value).__name__}"
+    ends = [found.end() for pattern in _BEFORE_PASSWORD if (found := pattern.search(text))]
+    end = min([MAX_EXCERPT_CHARACTERS, *ends])
+    return text if len(text) <= end else f"{text[:end]}..."
 
 
 def slot_name(name: str, slot: int) -> str:
@@ -104,12 +128,17 @@ class FencingToken:
         """
         if not isinstance(text, str):
             raise TypeError(f"parse() takes the result of str(token), not {type(text).__name__}")
+        if len(text) > MAX_TOKEN_CHARACTERS:
+            raise ValueError(
+                f"{excerpt(text)} is not a fencing token, because it has more than "
+                f"{MAX_TOKEN_CHARACTERS} characters. Pass the result of str(token)"
+            )
         match = _TEXT_FORM.fullmatch(text.strip())
         if match is not None and int(match[1]) <= MAX_TOKEN:
             with suppress(UnicodeDecodeError):
                 return cls(unquote(match[2], errors="strict"), int(match[1]))
         raise ValueError(
-            f"{text!r:.200} is not a fencing token. Pass the result of str(token), which looks "
+            f"{excerpt(text)} is not a fencing token. Pass the result of str(token), which looks "
             "like '1795217931444040@orders/42'"
         )
 
@@ -144,6 +173,7 @@ class FencingToken:
             )
         if other.lock != self.lock:
             raise TypeError(
-                f"can't compare tokens of different locks, {self.lock!r} and {other.lock!r}"
+                f"can't compare tokens of different locks, {excerpt(self.lock)} and "
+                f"{excerpt(other.lock)}"
             )
         return other.value

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from fencedlock._backends.urls import Host
-from fencedlock._platform.proxies import class_of, without_proxy
+from fencedlock._platform.proxies import class_of, is_from, without_proxy
 
 _BEGINNING = re.compile(r"\s*[a-z][\w+.-]*://", re.IGNORECASE)
 
@@ -22,8 +22,12 @@ def unwrapped(target: Any) -> Any:
         return str.__str__(target)  # A subclass may hide its text.
     if hasattr(class_of(target), "render_as_string"):
         return _url_of_sqlalchemy(target)
-    # urllib's results have geturl(). The URLs of pydantic, Starlette, yarl and httpx have str().
-    text = target.geturl() if hasattr(class_of(target), "geturl") else str(target)
+    if hasattr(class_of(target), "geturl"):  # the results of urllib
+        text = target.geturl()
+    elif isinstance(target, (list, tuple)) or is_from(target, "redis") or is_from(target, "valkey"):
+        return target  # The str() of a client can fail, because it creates a connection.
+    else:
+        text = str(target)  # the URLs of pydantic, Starlette, yarl and httpx
     return text if _BEGINNING.match(text) else target
 
 

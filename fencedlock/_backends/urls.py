@@ -2,6 +2,8 @@
 
 ``urllib`` is not used to split URLs, because its errors may quote a password, and because it
 rejects a list of hosts that contains an IPv6 address.
+
+Each pattern must take linear time, because no lease is renewed while it runs.
 """
 
 from __future__ import annotations
@@ -11,11 +13,17 @@ import re
 from collections.abc import Collection, Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
-from fencedlock._core.validation import QUOTES
+from fencedlock._backends.url_advice import invalid_url, wrong_separator
+from fencedlock._core.validation import MAX_HOSTS, MAX_URL_CHARACTERS, QUOTES
+from fencedlock._token import excerpt
 from fencedlock.errors import ConfigurationError
+
+MAX_PLACE_CHARACTERS = 1024
+"""The limit of one host, of the path and of a database's name. Many messages show these."""
 
 _URL = re.compile(
     # No @ is allowed after the hosts, because it could be the end of an unencoded password.
@@ -25,8 +33,8 @@ _URL = re.compile(
 _LIBPQ_URL = re.compile(
     # libpq also allows ? and # in a password, and @ and # in the value of an option. It would take
     # host?password=a@b for a login and the host b, so a login must not look like a query.
-    r"(postgres[\w+-]*)://(?![^/]*\?[a-z_]{3,}=[^/]*@)(?:([^/]*)@)?([^/?@]*)(/[^?@]*)?"
-    r"(?:\?(?![^=]*@)(.*))?",
+    r"(postgres[\w+-]*)://(?!(?>[^/]*?\?[a-z_]{3,}=)[^/]*@)(?>(?:([^/]*)@)?)([^/?@]*)"
+    r"(/[^?@]*)?(?:\?(?![^=]*@)(.*))?",
     re.IGNORECASE,
 )
 _HOST = re.compile(
@@ -51,8 +59,13 @@ _MASKS = ("***", "**********")
 _SECRET_OPTION = re.compile(r".*(password|secret)|scram_.*_key|listen_url")
 """Matches the options whose values are never shown. ``listen_url`` is parsed as a URL itself."""
 
-_CREDENTIALS = re.compile(r"(pass[a-z]*|pwd)\s*=|://.*@", re.IGNORECASE | re.DOTALL)
+_CREDENTIALS = re.compile(
+    r"(pass((?!pass)[a-z])*|pwd)\s*=|\A(?>.*?://).*@", re.IGNORECASE | re.DOTALL
+)
 """Finds the beginning of a password in a decoded part of a URL."""
+
+_LOGIN = r"(?s:\A[^:]*:.*@)"
+"""Matches a text that has a colon, and later an at sign."""
 
 _PLACE_OPTIONS = ("db", "host", "hostaddr", "port", "dbname", "service")
 """The options that say where the locks are stored."""
@@ -79,19 +92,6 @@ _ALIASES = {
     "postgres": "postgresql",
 }
 """Other spellings of schemes. The backends only see the scheme that an alias stands for."""
-
-_EXAMPLES = {
-    r"^(unix:|/[^/]|[.~]+/)|\.sock(et)?\b": "unix:///path/to.sock",
-    r":[56]432\b|\b(host|dbname)=": "postgresql://user@host:5432/database",
-    r":2379\b": "etcd://host:2379",
-    r":26379\b": "redis+sentinel://h1:26379,h2:26379/service/0",
-    r":[0-9]+,": "redis+cluster://h1:6379,h2:6379 or redis+quorum://h1:6379,h2:6379,h3:6379/0",
-    r"": "redis://host:6379/0",
-}
-"""What to suggest for an address without a scheme. The first pattern that is found counts.
-
-The address itself is never quoted, because ``joe:1234`` may be a user and a password.
-"""
 
 
 class Host(NamedTuple):
@@ -189,7 +189,7 @@ class Address:
 
     def error(self, problem: str) -> ConfigurationError:
         """Return an error about this URL. ``problem`` says what is wrong, and what to do."""
-        return ConfigurationError(f"the URL {self._server!r} {problem}")
+        return ConfigurationError(f"the URL {excerpt(self._server)} {problem}")
 
     def flag(self, name: str, *, default: bool) -> bool:
         """Return the value of a boolean option, or raise ConfigurationError if it is invalid."""
@@ -212,7 +212,7 @@ class Address:
 
     def shown_option(self, name: str) -> str:
         """Return ``" name="``, or nothing if the name may be the end of an unencoded password."""
-        is_harmless = re.fullmatch("[a-z_]+", name) and not self.has_secret_query
+        is_harmless = re.fullmatch("[a-z_]{1,60}", name) and not self.has_secret_query
         return f" {name}=" if is_harmless else ""
 
 
@@ -222,6 +222,11 @@ def parsed(url: str) -> Address:
     Raises:
         ConfigurationError: The URL is invalid. The message does not quote the URL.
     """
+    if len(url) > MAX_URL_CHARACTERS:
+        raise ConfigurationError(
+            f"the URL of the lock server must not be longer than {MAX_URL_CHARACTERS} characters, "
+            f"but it has {len(url)}: check where its value comes from"
+        )
     url = url.strip()
     if url.startswith(QUOTES):
         raise ConfigurationError(
@@ -230,8 +235,8 @@ def parsed(url: str) -> Address:
         )
     is_libpq = url.lower().startswith("postgres")
     found = (_LIBPQ_URL if is_libpq else _URL).fullmatch(url)
-    if found is None:
-        raise _invalid(is_libpq=is_libpq) if "://" in url else _missing_scheme(url)
+    if found is None or url.partition("?")[0].count("://") > 1:
+        raise invalid_url(url)
     scheme, login, hosts, path, query = found.groups("")
     scheme = scheme.lower()
     names_driver = _SQLALCHEMY_SCHEME.fullmatch(scheme) is not None
@@ -239,11 +244,7 @@ def parsed(url: str) -> Address:
         query = query.replace("+", "%2B")  # A plus sign is a space for SQLAlchemy, but not libpq.
     user, _, password = login.partition(":")
     if _has_misplaced_password(login, hosts, path, query, is_libpq=is_libpq):
-        raise ConfigurationError(
-            "the URL of the lock server seems to have a wrong separator: write the login as "
-            "user:password@, and the options as ?name=value&name=value. Percent-encode special "
-            "characters within each part with urllib.parse.quote(text, safe='')"
-        )
+        raise wrong_separator(url)
     if password in _MASKS:
         raise ConfigurationError(
             "the URL of the lock server has asterisks instead of its password, because str() "
@@ -253,7 +254,7 @@ def parsed(url: str) -> Address:
     usual_scheme = "postgresql" if names_driver else _ALIASES.get(scheme, scheme)
     address = Address(
         usual_scheme,
-        tuple([_host(host, is_libpq=is_libpq) for host in hosts.split(",")]),
+        tuple([_host(host, url, is_libpq=is_libpq) for host in hosts.split(",")]),
         unquote(path),
         unquote(user),
         unquote(password),
@@ -261,7 +262,30 @@ def parsed(url: str) -> Address:
         alias="" if scheme == usual_scheme else scheme,
         has_secret_query=re.search("password|secret|@", query) is not None,
     )
-    return replace(address, options=_options(address, query))
+    address = replace(address, options=_options(address, query))
+    _check_limits(address)
+    return address
+
+
+def number_or_text(text: str) -> int | float | str:
+    """Convert the value of an option to a number, if it looks like one."""
+    for kind in (int, float):
+        with suppress(ValueError):
+            return kind(text)
+    return text
+
+
+def _check_limits(address: Address) -> None:
+    lists = [[host.name for host in address.hosts]]
+    lists += [address.options.get(name, "").split(",") for name in _HOST_LISTS]
+    if max(map(len, lists)) > MAX_HOSTS:
+        raise address.error(f"lists more than {MAX_HOSTS} hosts: list fewer")
+    others = [address.options.get(name, "") for name in _PLACE_OPTIONS if name not in _HOST_LISTS]
+    if max(map(len, chain([address.path], others, *lists))) > MAX_PLACE_CHARACTERS:
+        raise address.error(
+            f"has a host, a path or a database of more than {MAX_PLACE_CHARACTERS} characters: "
+            "shorten it"
+        )
 
 
 def _options(address: Address, query: str) -> dict[str, str]:
@@ -313,8 +337,8 @@ def _has_misplaced_password(
         if name in ("user", "dbname"):
             parts.append((value, "[=:]"))
         elif not _SECRET_OPTION.fullmatch(name):
-            parts.append((value, ":.*@" if name == "options" else "=|:.*@"))
-    if re.search(":.*@", unquote(hosts + path)):  # The whole login was percent-encoded.
+            parts.append((value, _LOGIN if name == "options" else f"=|{_LOGIN}"))
+    if re.search(_LOGIN, unquote(hosts + path)):  # The whole login was percent-encoded.
         return True
     return any(
         re.search(separator, text) or _CREDENTIALS.search(unquote(text))
@@ -334,27 +358,10 @@ def _quoted(text: str) -> str:
     return quote(text, safe="/,:", errors="surrogatepass")
 
 
-def _invalid(*, is_libpq: bool) -> ConfigurationError:
-    example = "postgresql://user@host:5432/database" if is_libpq else "redis://host:6379/0"
-    return ConfigurationError(
-        f"the URL of the lock server is not valid: write it as {example}. The port must be from 1 "
-        "to 65535, and an IPv6 address needs brackets. Percent-encode special characters in the "
-        "user name, password and options with urllib.parse.quote(text, safe='')"
-    )
-
-
-def _missing_scheme(text: str) -> ConfigurationError:
-    place = text.rpartition("@")[2]
-    examples = [example for pattern, example in _EXAMPLES.items() if re.search(pattern, place)]
-    return ConfigurationError(
-        f"the scheme is missing from the URL of the lock server: write it as {examples[0]}"
-    )
-
-
-def _host(text: str, *, is_libpq: bool) -> Host:
+def _host(text: str, url: str, *, is_libpq: bool) -> Host:
     found = (_LIBPQ_HOST if is_libpq else _HOST).fullmatch(text)
     if found is None or not 0 < int(found[2] or 1) < 2**16:
-        raise _invalid(is_libpq=is_libpq)
+        raise invalid_url(url)
     return Host(unquote(found[1].strip("[]")), int(found[2]) if found[2] else None)
 
 

@@ -12,6 +12,7 @@ from numbers import Real
 from typing import ParamSpec
 
 from fencedlock._core.validation import in_seconds, refuse_unknown
+from fencedlock._token import excerpt
 from fencedlock.errors import ConfigurationError
 
 _P = ParamSpec("_P")
@@ -122,12 +123,12 @@ def lock_timeout(timeout: float | timedelta | None) -> float:
         if seconds < 0:
             return 0.0
     raise ConfigurationError(
-        f"a timeout must be a number of seconds, a timedelta or None, not {timeout!r:.80}"
+        f"a timeout must be a number of seconds, a timedelta or None, not {excerpt(timeout)}"
     )
 
 
 def checked_count(what: str, count: int, least: int, most: int) -> int:
     """Return ``count`` as an int, or raise ConfigurationError if it is outside these bounds."""
     if not least <= operator.index(count) <= most:
-        raise ConfigurationError(f"{what} must be from {least} to {most}, not {count}")
+        raise ConfigurationError(f"{what} must be from {least} to {most}, not {excerpt(count)}")
     return int(count)

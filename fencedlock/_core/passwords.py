@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from fencedlock._core.failures import as_final
+from fencedlock._core.validation import MAX_URL_CHARACTERS
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event
 from fencedlock._platform.threads import run_in_background
@@ -76,8 +77,11 @@ class Password:
 
     def __init__(self, source: object) -> None:
         if isinstance(source, str):
-            if _UNSENDABLE.search(source):
-                raise ConfigurationError("password contains a NUL or is not valid Unicode")
+            if not _is_sendable(source):
+                raise ConfigurationError(
+                    "password contains a NUL or is not valid Unicode, or has more than "
+                    f"{MAX_URL_CHARACTERS} characters"
+                )
             self._source: str | Callable[[], object] = source
         else:
             self._source = _checked_function(source)
@@ -117,10 +121,11 @@ class Password:
                 "message, which is left out here because it may contain a secret"
             )
             raise error if was_reached else as_final(error)
-        if not isinstance(call.returned, str) or _UNSENDABLE.search(call.returned):
+        if not isinstance(call.returned, str) or not _is_sendable(call.returned):
             raise BackendMisconfiguredError(
                 f"{failure} has returned an invalid value of type {type(call.returned).__name__}: "
-                "return the password as a str, without NUL characters"
+                "return the password as a str, without NUL characters, and with at most "
+                f"{MAX_URL_CHARACTERS} characters"
             )
         return call.returned
 
@@ -155,6 +160,10 @@ class Password:
         chosen = usable.pop(0) if len(usable) >= MAX_LATE_CALLS else None
         self._late.extend(usable)
         return chosen
+
+
+def _is_sendable(password: str) -> bool:
+    return len(password) <= MAX_URL_CHARACTERS and not _UNSENDABLE.search(password)
 
 
 def _checked_function(source: object) -> Callable[[], object]:

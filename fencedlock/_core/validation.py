@@ -11,10 +11,17 @@ from collections.abc import Collection, Iterable, Mapping
 from datetime import timedelta
 from urllib.parse import quote
 
-from fencedlock._token import plain_str, split_slot
+from fencedlock._token import excerpt, plain_str, split_slot
 from fencedlock.errors import ConfigurationError
 
 MAX_NAME_BYTES = 4096
+"""The limit of a lock's name, of a namespace and of a label, in UTF-8."""
+
+MAX_URL_CHARACTERS = 65_536
+"""The limit of a URL and of a password. It has room for access tokens and certificates."""
+
+MAX_HOSTS = 1000
+"""The most servers that a client can list, or that must confirm a grant."""
 
 _NEVER_IN_NAMESPACES = re.compile(r"[%{}\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
@@ -35,25 +42,37 @@ def checked_name(name: str) -> str:
         size = len(name.encode())
     except UnicodeEncodeError as error:
         raise ConfigurationError(
-            f"a lock's name must be encodable as UTF-8, but {name!r} is not: {error.reason}"
+            f"a lock's name must be encodable as UTF-8, but {excerpt(name)} is not: {error.reason}"
         ) from None
     if size > MAX_NAME_BYTES:
-        raise ConfigurationError(
-            f"a lock's name must not be longer than {MAX_NAME_BYTES} bytes in UTF-8, but this name "
-            f"has {size}: use a hash of the name"
-        )
+        raise _too_long("a lock's name", name)
     if "#" in name and split_slot(name).slot is not None:
         raise ConfigurationError(
-            f"the name {name!r} ends in '#slot' and a number, which is reserved for the tokens of "
-            "a semaphore's permits: choose another name"
+            f"the name {excerpt(name)} ends in '#slot' and a number, which is reserved for the "
+            "tokens of a semaphore's permits: choose another name"
         )
     return name
+
+
+def checked_size(what: str, text: str) -> str:
+    """Validate that a text is not longer than a name may be. ``what`` names it in the error."""
+    if len(text.encode(errors="surrogatepass")) > MAX_NAME_BYTES:
+        raise _too_long(what, text)
+    return text
+
+
+def _too_long(what: str, text: str) -> ConfigurationError:
+    size = len(text.encode(errors="surrogatepass"))
+    return ConfigurationError(
+        f"{what} must not be longer than {MAX_NAME_BYTES} bytes in UTF-8, but "
+        f"{excerpt(text)} has {size}: shorten it, or use a hash of it"
+    )
 
 
 def _converted_name(name: object) -> str:
     if isinstance(name, str):
         return plain_str(name)
-    words = f"a lock's name must be a str, not {type(name).__name__}: {name!r}"
+    words = f"a lock's name must be a str, not {type(name).__name__}: {excerpt(name)}"
     if hasattr(name, "__fspath__"):
         words += (
             ". fencedlock does not lock files. To use a path as the name, pass "
@@ -65,19 +84,19 @@ def _converted_name(name: object) -> str:
 def checked_namespace(namespace: str) -> str:
     """Validate a namespace, which is the prefix of every key."""
     if not isinstance(namespace, str) or not namespace:
-        raise ConfigurationError(f"namespace must be a non-empty str, not {namespace!r}")
-    namespace = plain_str(namespace)
+        raise ConfigurationError(f"namespace must be a non-empty str, not {excerpt(namespace)}")
+    namespace = checked_size("namespace", plain_str(namespace))
     ends = namespace[0] + namespace[-1]
     if any(end in QUOTES or end == " " or not end.isprintable() for end in ends):
         raise ConfigurationError(
             "namespace must not begin or end with a quote, a blank or an invisible character, "
-            f"because {namespace!r} would not share its locks with the same name without them: "
-            "remove those characters"
+            f"because {excerpt(namespace)} would not share its locks with the same name without "
+            "them: remove those characters"
         )
     if forbidden := _NEVER_IN_NAMESPACES.search(namespace):
         raise ConfigurationError(
             f"namespace must be a str without the character {forbidden[0]!r}: remove that "
-            f"character from {namespace!r}"
+            f"character from {excerpt(namespace)}"
         )
     return namespace
 
@@ -119,7 +138,7 @@ def checked_seconds(name: str, duration: float | timedelta, least: float, most: 
     ):
         raise ConfigurationError(
             f"{name} must be a number of seconds from {least:g} to {most:.0f}, or such a "
-            f"timedelta, not {duration!r}"
+            f"timedelta, not {excerpt(duration)}"
         )
     return float(seconds)
 
@@ -143,7 +162,7 @@ def checked_keep(keep: float | timedelta, setting: str = "keep") -> float:
 def checked_flag(name: str, value: bool) -> bool:
     """Check an option that must be True or False, so that None can't turn a safeguard off."""
     if not isinstance(value, bool):
-        raise ConfigurationError(f"{name} must be True or False, not {value!r:.80}")
+        raise ConfigurationError(f"{name} must be True or False, not {excerpt(value)}")
     return value
 
 
@@ -157,4 +176,4 @@ def refuse_unknown(
 
             similar = difflib.get_close_matches(name, known, 1)
             hint = f"did you mean {similar[0]}=?" if similar else f"it takes {', '.join(known)}"
-            raise TypeError(f"{called}() has no argument {name!r}: {advice.get(name, hint)}")
+            raise TypeError(f"{called}() has no argument {excerpt(name)}: {advice.get(name, hint)}")

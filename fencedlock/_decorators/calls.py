@@ -21,6 +21,7 @@ from fencedlock._decorators.streams import wrap_async_generator, wrap_generator
 from fencedlock._platform.log import logger
 from fencedlock._runtime.owners import raise_if_no_task
 from fencedlock._sync.semaphore import Permit
+from fencedlock._token import excerpt
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError
 
 _P = ParamSpec("_P")
@@ -192,8 +193,8 @@ def _checked_timeout(busy: str, timeout: float | timedelta | None) -> float | No
     """Return for how many seconds a call waits, None for ever. Raises ConfigurationError."""
     if busy not in _BUSY:
         raise ConfigurationError(
-            f"busy must be one of {', '.join(_BUSY)}, not {busy!r}. To get an error at once if "
-            "the lock is busy, pass timeout=0 instead"
+            f"busy must be one of {', '.join(_BUSY)}, not {excerpt(busy)}. To get an error at "
+            "once if the lock is busy, pass timeout=0 instead"
         )
     if timeout is None:
         return None if busy == "wait" else 0.0

@@ -13,7 +13,9 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+from fencedlock._core.validation import checked_size
 from fencedlock._decorators.results import name_of_function
+from fencedlock._token import excerpt
 from fencedlock.errors import ConfigurationError
 
 _Arguments = dict[str, Any]
@@ -21,11 +23,17 @@ _Arguments = dict[str, Any]
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}\b")
 """How Python shows an address, as in ``<shop.Account object at 0x7f3a5c1d2e90>``."""
 
-_ITEMS = re.compile(r"\{.*[,:] .*\}")
-"""How Python shows a dict or a set. The braces in a path or in a hash tag do not match."""
+_ITEMS = re.compile(r"^(?>.*?\{)(?>.*?[,:] ).*\}", re.MULTILINE)
+"""How Python shows a dict or a set. The braces in a path or in a hash tag do not match.
 
-_QUOTED = re.compile(r"'(?:[^'\\]|\\.)*'" r'|"(?:[^"\\]|\\.)*"')
-"""How Python shows a string inside a tuple or a dataclass. The string may contain JSON."""
+Only the first brace and separator of a line are tried, so that the time is linear.
+"""
+
+_QUOTED = re.compile(r"(?<!\\)'(?:[^'\\]|\\.)*'" r'|(?<!\\)"(?:[^"\\]|\\.)*"')
+"""How Python shows a string inside a tuple or a dataclass. The string may contain JSON.
+
+An escaped quote begins no string. Otherwise each one would be scanned to the end of the text.
+"""
 
 _BYTES = re.compile(r"(?:[(\[=]|, )b''")
 """How Python shows bytes inside a tuple or a dataclass, once all quotes have been emptied."""
@@ -42,6 +50,11 @@ _PUNCTUATION = re.compile(r"[<{(=\[]")
 _PLAIN = frozenset({str, int, UUID})
 """The usual types of a field, whose text needs no check."""
 
+_WHY_NOT_BYTES = (
+    "bytes would get another lock than the same text as a str. Decode the bytes before the call, "
+    "or pass their hex()"
+)
+
 _FORMATTER = Formatter()
 
 
@@ -51,6 +64,7 @@ def raise_if_no_name(name: object, decorator: str) -> None:
         raise ConfigurationError(
             f"@{decorator} needs the name of a lock, as in @{decorator}('orders/{{id}}')"
         )
+    checked_size("a lock's name", name)
 
 
 def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
@@ -73,9 +87,9 @@ def template(name: str, function: Callable[..., object]) -> Callable[..., str]:
         name.format(**dict.fromkeys(signature.parameters, _ANYTHING))
     except (LookupError, ValueError) as error:
         raise ConfigurationError(
-            f"can't fill in the lock name {name!r}: its braces must have only parameters of "
-            f"{name_of_function(function)}{signature}. For a literal brace, write {{{{ or }}}}. "
-            "If a compiler hides the parameters, acquire the lock inside the function instead"
+            f"can't fill in the lock name {excerpt(name)}: its braces must have only parameters "
+            f"of {name_of_function(function)}{signature}. For a literal brace, write {{{{ or "
+            "}}. If a compiler hides the parameters, acquire the lock inside the function instead"
         ) from error
     bind = _binder(signature)
     fill = _filler(name, name)
@@ -136,7 +150,7 @@ def _text_of(value: object, conversion: str | None, spec: str, name: str) -> str
     """Format one field of the template ``name``."""
     value = _without_enums(value)
     if isinstance(value, (bytes, bytearray)):
-        raise _bytes_refused(repr(value), name)
+        raise _refused(name, value, _WHY_NOT_BYTES)
     if conversion is None:
         return _stable(format(value, spec), value, name)
     converted = _FORMATTER.convert_field(value, conversion)
@@ -158,31 +172,36 @@ def _stable(text: str, value: object, name: str) -> str:
     The check reads the text, because the object may be inside a tuple or a dataclass, and because
     its class may have given it a suitable text.
     """
-    if isinstance(value, str) or not _PUNCTUATION.search(text):
+    if isinstance(value, str):
+        return text
+    checked_size("a field of a lock's name", text)
+    if not _PUNCTUATION.search(text):
         return text
     text = _MEMBER.sub(lambda found: found[1] or found[0], text)
     unquoted = _QUOTED.sub("''", text)
     if _BYTES.search(unquoted):
-        raise _bytes_refused(text, name)
+        raise _refused(name, text, _WHY_NOT_BYTES)
     if _ADDRESS.search(text):
-        raise ConfigurationError(
-            f"can't fill in the lock name {name!r} with {text}, because a memory address "
-            "is different in each process, so the calls would not exclude each other. Use an "
-            "attribute that identifies the object, as in 'accounts/{account.id}'"
+        raise _refused(
+            name,
+            text,
+            "a memory address is different in each process, so the calls would not exclude each "
+            "other. Use an attribute that identifies the object, as in 'accounts/{account.id}'",
         )
     if isinstance(value, _UNORDERED) or _ITEMS.search(unquoted):
-        raise ConfigurationError(
-            f"can't fill in the lock name {name!r} with {text}, because equal dicts and "
-            "sets can list their items in different orders, so the calls would not exclude "
-            "each other. Name the items that identify the work, as in 'shops/{kwargs[shop]}'"
+        raise _refused(
+            name,
+            text,
+            "equal dicts and sets can list their items in different orders, so the calls would not "
+            "exclude each other. Name the items that identify the work, as in "
+            "'shops/{kwargs[shop]}'",
         )
     return text.replace("'__mp_main__.", "'__main__.")  # A spawned worker renames its main module.
 
 
-def _bytes_refused(text: str, name: str) -> ConfigurationError:
+def _refused(name: str, field: object, reason: str) -> ConfigurationError:
     return ConfigurationError(
-        f"can't fill in the lock name {name!r} with {text}, because bytes would get another lock "
-        "than the same text as a str. Decode the bytes before the call, or pass their hex()"
+        f"can't fill in the lock name {excerpt(name)} with {excerpt(field)}, because {reason}"
     )
 
 
