@@ -148,6 +148,7 @@ MISTAKES: dict[str, Callable[[Any], object]] = {
     "namespace in a list": lambda value: open_and_close(namespace=[value]),
     "namespace with a blank": lambda value: open_and_close(namespace=value + " "),
     "namespace with a brace": lambda value: open_and_close(namespace=value + "{"),
+    "namespace on etcd": lambda value: open_and_close("etcd://h", namespace=value + "/locks"),
     "ttl": lambda value: open_and_close(ttl=value),
     "durable": lambda value: open_and_close(durable=value),
     "min_replicas": lambda value: open_and_close(min_replicas=value),
