@@ -136,7 +136,7 @@ class _Parser(argparse.ArgumentParser):
     """A parser whose errors do not quote a misplaced URL, which may contain a password."""
 
     def error(self, message: str) -> NoReturn:
-        super().error(re.sub(r"\S*(://|@|password=)\S*", "<URL>", message))
+        super().error(re.sub(r"(?<!\S)\S*(://|@|password=)\S*", "<URL>", message))
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -17,7 +17,7 @@ from urllib.parse import unquote
 HIDDEN_VARIABLE = "FENCEDLOCK_HIDDEN"
 """Has the name of the process, and the real text of each masked argument, by its position."""
 
-_URL_WITH_SECRET = re.compile(r"://.*(@|password|secret|scram_)", re.IGNORECASE | re.DOTALL)
+_URL_WITH_SECRET = re.compile(r"(?is)\A(?>.*?://).*(@|password|secret|scram_)")
 
 _NAME_FILE = Path("/proc/self/comm")
 """The name by which pkill(1) finds this process on Linux. An exec changes it to "python"."""

@@ -14,6 +14,8 @@ import redis
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken
 from fencedlock._backends.urls import parsed
+from fencedlock._cli.main import main
+from fencedlock._cli.process_list import _URL_WITH_SECRET
 from fencedlock._decorators.names import template
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
@@ -52,6 +54,7 @@ def name_with(field: str, value: object) -> str:
 LIMITS: dict[str, tuple[int, Callable[[int], object]]] = {
     "namespace": (4096, lambda size: open_and_close(namespace="x" * size)),
     "namespace in bytes": (4096, lambda size: open_and_close(namespace="é" + "x" * (size - 2))),
+    "candidate": (4096, lambda size: fencedlock.Election("x", candidate="x" * size)),
     "template": (4096, lambda size: fencedlock.exclusive("x" * size)),
     "field": (4096, lambda size: name_with("{value}", PurePosixPath("x" * size))),
     "URL": (65536, lambda size: open_and_close(padded("redis://h?password=", size))),
@@ -102,7 +105,24 @@ def test_the_longest_name_works_in_the_longest_namespace(
         assert not second.inspect(longest).locked
 
 
+def test_the_longest_candidate_is_seen_by_others(
+    backend: LockServer, connect: Connect, name: str
+) -> None:
+    election = fencedlock.Election(name, candidate="é" * 2048, client=connect(backend.url))
+    with election.campaign():
+        leader = fencedlock.Election(name, client=connect(backend.url)).leader()
+    assert leader is not None
+    assert leader.candidate == election.candidate
+
+
 # --- patterns
+
+
+def test_the_masking_of_arguments_does_not_backtrack() -> None:
+    with little_cpu_time(1.0):
+        assert not _URL_WITH_SECRET.search("://" * 20_000)
+    with little_cpu_time(1.0), pytest.raises(SystemExit):
+        main(["x" * 60_000])
 
 
 @pytest.mark.parametrize(
@@ -155,6 +175,8 @@ MISTAKES: dict[str, Callable[[Any], object]] = {
     "max_connections": lambda value: open_and_close(max_connections=value),
     "keyword": lambda value: open_and_close(**{value: 1}),
     "flag": lambda value: fencedlock.Lock("x", raise_on_release_error=value),
+    "callback": lambda value: open_and_close(on_lost=value),
+    "MultiLock": lambda value: fencedlock.MultiLock([value]),
     "busy": lambda value: fencedlock.exclusive("x", busy=value),
     "timeout": lambda value: fencedlock.exclusive("x", timeout=value),
     "template": lambda value: template(value + "{other}", lambda: None),
