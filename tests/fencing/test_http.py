@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http.client
+import io
 import json
 import multiprocessing
 import os
@@ -14,6 +15,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from multiprocessing.connection import Connection
 from typing import Any
+from unittest.mock import ANY
 from urllib.parse import urlsplit
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
@@ -21,6 +23,7 @@ import httpx
 import pytest
 import requests
 import uvicorn
+import werkzeug.test
 
 import fencedlock
 import fencedlock.asyncio
@@ -255,6 +258,8 @@ def test_asgi_passes_non_http_scopes_through() -> None:
 
 
 def test_wsgi_replaces_an_unsent_response_with_409() -> None:
+    """Gunicorn would send the headers of both responses, and httpx would raise ``exc_info``."""
+
     def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         start_response("200 OK", [])
         raise StaleTokenError("late", presented=1, stored=2)
@@ -262,8 +267,82 @@ def test_wsgi_replaces_an_unsent_response_with_409() -> None:
     begun: list[Any] = []
     environ = {"REQUEST_METHOD": "POST", "HTTP_FENCING_TOKEN": str(OLD)}
     WSGIFencing(app, None)(environ, lambda *arguments: begun.append(arguments))
-    assert [status for status, *_ in begun] == ["200 OK", "409 Conflict"]
-    assert begun[1][2][0] is StaleTokenError, "PEP 3333 wants exc_info for a second call"
+    assert begun == [("409 Conflict", ANY)]
+
+
+@pytest.mark.parametrize("caller", ["httpx", "werkzeug", "httpx-asgi"])
+def test_a_test_client_gets_refusals_as_responses(caller: str) -> None:
+    wsgi = WSGIFencing(Service().wsgi, MonotonicFence())
+    asgi = ASGIFencing(Service().asgi, MonotonicFence())
+
+    async def post_asgi(headers: dict[str, str]) -> int:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(asgi)) as http:
+            return (await http.post("http://shop/", headers=headers)).status_code
+
+    def status_of(headers: dict[str, str]) -> int:
+        if caller == "httpx-asgi":
+            return asyncio.run(post_asgi(headers))
+        if caller == "werkzeug":
+            return werkzeug.test.Client(wsgi).post("/", headers=headers).status_code
+        with httpx.Client(transport=httpx.WSGITransport(wsgi)) as http:
+            return http.post("http://shop/", headers=headers).status_code
+
+    sent = [{HEADER: str(NEW)}, {HEADER: str(OLD)}, {HEADER: "5"}, {}]
+    assert [status_of(headers) for headers in sent] == [200, 409, 400, 428]
+
+
+@pytest.mark.parametrize("style", ["generator", "write", "error page"])
+def test_wsgi_serves_each_style_of_application(style: str) -> None:
+    def generate(_: Any, start_response: Callable[..., Any]) -> Iterable[bytes]:
+        start_response("201 Created", [])
+        yield b"one two"
+
+    def write(_: Any, start_response: Callable[..., Any]) -> Iterable[bytes]:
+        send = start_response("201 Created", [])
+        send(b"one")
+        send(b" ")
+        return [b"two"]
+
+    def replace(_: Any, start_response: Callable[..., Any]) -> Iterable[bytes]:
+        start_response("200 OK", [])
+        start_response("201 Created", [], exc_info=(ValueError, ValueError(), None))
+        return [b"one two"]
+
+    app = {"generator": generate, "write": write, "error page": replace}[style]
+    with serving_wsgi(WSGIFencing(app, None)) as url:
+        response = post(url, OLD)
+    assert (response.status_code, response.text) == (201, "one two")
+
+
+def test_wsgi_does_not_replace_a_response_that_was_written() -> None:
+    def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        start_response("200 OK", [])(b"one")
+        raise StaleTokenError("late", presented=1, stored=2)
+
+    sent: list[Any] = []
+
+    def start_response(status: str, *_: Any) -> Callable[[bytes], None]:
+        sent.append(status)
+        return sent.append
+
+    with pytest.raises(StaleTokenError):
+        WSGIFencing(app, None)({"REQUEST_METHOD": "GET"}, start_response)
+    assert sent == ["200 OK", b"one"]
+
+
+def test_wsgi_closes_a_response_whose_headers_the_server_refuses() -> None:
+    body = io.BytesIO()
+
+    def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        start_response("200 OK", [("Bad Name", "")])
+        return body
+
+    def refuse(*_: Any) -> None:
+        raise ValueError("invalid header")
+
+    with pytest.raises(ValueError, match="invalid header"):
+        WSGIFencing(app, None)({"REQUEST_METHOD": "GET"}, refuse)
+    assert body.closed
 
 
 def test_wsgi_returns_the_response_iterable_unchanged() -> None:
