@@ -42,6 +42,45 @@ def test_a_refused_update_changes_nothing(things: Any) -> None:
         fence.update(NEW, 2)
 
 
+@pytest.mark.parametrize(
+    ("collation", "names"),
+    [
+        ({"strength": 2}, ("users/Bob", "users/bob")),
+        ({"strength": 1}, ("rené", "rene")),
+        ({"alternate": "shifted"}, ("users/bob", "users/bob/")),
+        ({"numericOrdering": True}, ("orders/7", "orders/07")),
+        ({}, ("bob", "bob\N{ZERO WIDTH SPACE}")),
+    ],
+    ids=["case", "accent", "punctuation", "number", "invisible"],
+)
+def test_a_collation_does_not_hide_another_lock(
+    collation: dict[str, Any], names: tuple[str, str], things: Any
+) -> None:
+    things.database.create_collection(things.name, collation={"locale": "en", **collation})
+    fence = MongoFence(things)
+    for key, (owner, other) in {"one": names, "two": names[::-1]}.items():
+        fence.update(FencingToken(owner, 5), key)
+        document = fence.update(FencingToken(owner, 6), key, {"balance": 100})
+        intruder = FencingToken(other, 7)
+        with pytest.raises(ConfigurationError, match="guarded by"):
+            fence.update(intruder, key, {"balance": 0})
+        with (
+            things.database.client.start_session() as session,
+            pytest.raises(ConfigurationError, match="guarded by"),
+            session.start_transaction(),
+        ):
+            fence.check(session, intruder, key)
+        assert things.find_one(key) == document
+
+
+@pytest.mark.parametrize("value", [["wooden"], {"lock": 5}, {"lock": ""}], ids=repr)
+def test_other_data_in_the_field_of_the_fence_is_kept(value: Any, things: Any) -> None:
+    things.insert_one({"_id": 1, "fence": value})
+    with pytest.raises(ConfigurationError, match="already uses the field"):
+        MongoFence(things).update(NEW, 1)
+    assert things.find_one() == {"_id": 1, "fence": value}
+
+
 def test_a_collection_with_unacknowledged_writes_is_rejected(things: Any) -> None:
     with pytest.raises(ConfigurationError, match="w=0"):
         MongoFence(things.with_options(write_concern=pymongo.WriteConcern(w=0)))
@@ -73,6 +112,21 @@ def test_rechecking_a_token_conflicts_with_a_concurrent_check(things: Any) -> No
         new.with_transaction(lambda _: fence.check(new, NEW))
         with pytest.raises(StaleTokenError):
             old.with_transaction(lambda _: fence.check(old, OLD))
+
+
+@pytest.mark.parametrize("is_first_check", [False, True])
+def test_a_check_from_an_old_snapshot_gets_the_label_for_a_retry(
+    is_first_check: bool, things: Any
+) -> None:
+    fence = MongoFence(things)
+    check(fence, things, FencingToken("other", 1) if is_first_check else OLD)
+    with things.database.client.start_session() as session:
+        session.start_transaction()
+        things.find_one(session=session)
+        check(fence, things, NEW)
+        with pytest.raises(pymongo.errors.OperationFailure) as caught:
+            fence.check(session, OLD)
+    assert caught.value.has_error_label("TransientTransactionError")
 
 
 def test_check_and_update_work_with_an_async_client(things: Any) -> None:
