@@ -14,6 +14,7 @@ import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.mysql import MySQLFence
 from tests.fencing.stores import ADD, Database, Store
+from tests.support.databases import USES_MYSQL
 
 OLD, NEW = FencingToken("accounts/é", 5), FencingToken("accounts/é", 6)
 FENCE = MySQLFence()
@@ -41,6 +42,25 @@ def test_connections_with_different_charsets_share_one_fence_row(
     latin.commit()
     with pytest.raises(StaleTokenError):
         FENCE.check(utf, OLD)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("mode", ["EMPTY_STRING_IS_NULL", "ORACLE", "ANSI", "TRADITIONAL"])
+def test_check_and_prune_work_in_other_sql_modes(
+    mode: str, strict: bool, connect: Callable[..., Any]
+) -> None:
+    if USES_MYSQL and mode in ("EMPTY_STRING_IS_NULL", "ORACLE"):
+        pytest.skip("only MariaDB has this mode")
+    connection, fence = connect(sql_mode=mode), MySQLFence(strict=strict)
+    for token in (OLD, NEW, FencingToken("\x01", 1)):
+        fence.check(connection, token)
+        connection.commit()
+    with pytest.raises(StaleTokenError):
+        fence.check(connection, OLD)
+    connection.rollback()
+    connection.cursor().execute("UPDATE fences SET raised_at = '2020-01-01'")
+    connection.commit()
+    assert fence.prune(connection, older_than=60) == 2
 
 
 def test_check_works_with_an_explicit_begin_and_a_dict_cursor(connect: Callable[..., Any]) -> None:

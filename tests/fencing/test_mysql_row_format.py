@@ -1,0 +1,33 @@
+"""The fence table on a server whose default row format allows only short keys."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from fencedlock import FencingToken
+from tests.fencing.stores import Store
+from tests.support.databases import MariaDBServer
+
+
+@pytest.fixture(scope="module")
+def compact_server() -> Iterator[MariaDBServer]:
+    """A server of its own, because the setting is global."""
+    with tempfile.TemporaryDirectory(prefix="fl") as folder:
+        server = MariaDBServer(Path(folder), "--innodb-default-row-format=compact")
+        yield server
+        server.stop()
+
+
+@pytest.mark.parametrize("kind", ["pymysql", "sqlalchemy-mysql"])
+def test_the_table_holds_the_longest_name(
+    kind: str, compact_server: MariaDBServer, open_store: Callable[..., Store]
+) -> None:
+    store = open_store(kind, compact_server.new_database())
+    store.create()
+    store.begin()
+    store.check(FencingToken("a" * 2600, 1))
+    store.commit()
