@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import pymongo
@@ -64,12 +65,8 @@ def test_a_collation_does_not_hide_another_lock(
         intruder = FencingToken(other, 7)
         with pytest.raises(ConfigurationError, match="guarded by"):
             fence.update(intruder, key, {"balance": 0})
-        with (
-            things.database.client.start_session() as session,
-            pytest.raises(ConfigurationError, match="guarded by"),
-            session.start_transaction(),
-        ):
-            fence.check(session, intruder, key)
+        with pytest.raises(ConfigurationError, match="guarded by"):
+            check(fence, things, intruder, key)
         assert things.find_one(key) == document
 
 
@@ -94,6 +91,27 @@ def test_the_newer_token_wins_when_two_updates_create_a_document(things: Any) ->
             )
             assert isinstance(old.exception(), StaleTokenError | None)
             assert new.result() == things.find_one(number)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_concurrent_updates_create_a_document_despite_a_collation(
+    is_async: bool, things: Any
+) -> None:
+    things.database.create_collection(things.name, collation={"locale": "en", "strength": 2})
+    keys = [str(number) for number in range(25) for _ in range(4)]
+
+    async def update_all() -> None:
+        async with pymongo.AsyncMongoClient[Any](*things.database.client.address) as client:
+            fence = MongoFence(client[things.database.name].things)
+            for key in set(keys):
+                await asyncio.gather(*[fence.update(NEW, key) for _ in range(4)])
+
+    if is_async:
+        asyncio.run(update_all())
+    else:
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(partial(MongoFence(things).update, NEW), keys))
+    assert [each["fence"]["checks"] for each in things.find()] == [4] * 25
 
 
 def test_rechecking_a_token_conflicts_with_a_concurrent_check(things: Any) -> None:
@@ -143,9 +161,9 @@ def test_check_and_update_work_with_an_async_client(things: Any) -> None:
     asyncio.run(main())
 
 
-def check(fence: MongoFence, things: Any, token: FencingToken) -> None:
+def check(fence: MongoFence, things: Any, token: FencingToken, resource: str | None = None) -> None:
     with things.database.client.start_session() as session:
-        session.with_transaction(lambda _: fence.check(session, token))
+        session.with_transaction(lambda _: fence.check(session, token, resource))
 
 
 def age_all(things: Any) -> None:
