@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
-from fencedlock.fencing._drivers.base import Gives, Statement, Steps, StepsTo
+from fencedlock.fencing._drivers.base import Gives, Statement, Steps, StepsTo, as_text
 from fencedlock.fencing._pruning import PAGE_ROWS, Page
 from fencedlock.fencing.mysql import MySQLFence
 from fencedlock.fencing.postgresql import PostgreSQLFence
@@ -70,15 +70,12 @@ class PortableFence(SQLFence):
         values = {"resource": resource, "token": int(token), "lock": token.lock}
         columns = tuple(map(self._quoted, ("resource", "token", "lock_name", "raised_at")))
         key, number, lock, time = columns
-        update = Statement(
-            f"UPDATE {self._table} SET {time} = {self._now}, "
-            f"{number} = :token, {lock} = :lock WHERE {key} = :resource "
+        lock_row = Statement(
+            f"UPDATE {self._table} SET {number} = {number} WHERE {key} = :resource "
             f"AND {number} <= :token AND ({lock} IS NULL OR {lock} = :lock)",
             values,
             Gives.COUNT,
         )
-        if (yield update):
-            return
         # There is no row to lock before the first INSERT. Two transactions would deadlock if each
         # ran a SELECT FOR UPDATE that finds nothing, followed by an INSERT.
         insert = Statement(
@@ -87,8 +84,11 @@ class PortableFence(SQLFence):
             values,
             Gives.INSERTED,
         )
-        if (yield insert) or (yield update):
-            return
+        is_accepted = yield lock_row
+        if not is_accepted:
+            if (yield insert):
+                return
+            is_accepted = yield lock_row
         found = Statement(
             f"SELECT {number}, {lock} FROM {self._table} WHERE {key} = :resource",
             {"resource": resource},
@@ -101,7 +101,16 @@ class PortableFence(SQLFence):
                 "same time. Roll back, and run the whole transaction again. (This does not happen "
                 "at the isolation level READ COMMITTED)"
             )
-        raise self._refused(token, resource, *row)
+        # The database's collation might take the name of another lock for this one.
+        stored, lock_name = row
+        is_other_lock = lock_name is not None and as_text(lock_name) != token.lock
+        if is_other_lock or not is_accepted:
+            raise self._refused(token, resource, stored, lock_name)
+        yield Statement(
+            f"UPDATE {self._table} SET {time} = {self._now}, {number} = :token, {lock} = :lock "
+            f"WHERE {key} = :resource",
+            values,
+        )
 
     def _confirmation(self, token: FencingToken, resource: str) -> Statement:
         # An UPDATE is the only way to lock a row that every database has.

@@ -75,7 +75,12 @@ def _time_type() -> TypeEngine[Any]:
 
 
 def _options() -> dict[str, Any]:
-    engines = {"mysql_engine": "InnoDB", "mariadb_engine": "InnoDB"}
+    engines = {
+        "mysql_engine": "InnoDB",
+        "mysql_row_format": "DYNAMIC",
+        "mariadb_engine": "InnoDB",
+        "mariadb_row_format": "DYNAMIC",
+    }
     try:
         Table("probe", MetaData(), sqlite_strict=True)
     except ArgumentError:  # SQLAlchemy before 2.0.37 can't create STRICT tables.

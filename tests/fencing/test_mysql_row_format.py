@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from fencedlock import FencingToken
-from tests.fencing.stores import Store
+from fencedlock.fencing.django import DjangoFence
+from tests.fencing.stores import Store, django_alias
 from tests.support.databases import MariaDBServer
 
 
@@ -22,7 +23,7 @@ def compact_server() -> Iterator[MariaDBServer]:
         server.stop()
 
 
-@pytest.mark.parametrize("kind", ["pymysql", "sqlalchemy-mysql"])
+@pytest.mark.parametrize("kind", ["pymysql", "sqlalchemy-mysql", "django-mysql"])
 def test_the_table_holds_the_longest_name(
     kind: str, compact_server: MariaDBServer, open_store: Callable[..., Store]
 ) -> None:
@@ -31,3 +32,14 @@ def test_the_table_holds_the_longest_name(
     store.begin()
     store.check(FencingToken("a" * 2600, 1))
     store.commit()
+
+
+def test_django_creates_a_table_of_another_name(compact_server: MariaDBServer) -> None:
+    from django.db import connections
+
+    alias = django_alias("mysql", compact_server.new_database())
+    DjangoFence("created").create(alias)
+    with connections[alias].cursor() as cursor:
+        cursor.execute(DjangoFence("migrated").ddl(alias))
+    assert connections[alias].introspection.table_names() == ["created", "migrated"]
+    connections[alias].close()
