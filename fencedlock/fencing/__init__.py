@@ -14,6 +14,7 @@ Every fence has a ``check`` method, unless this list says otherwise:
 - :class:`fencedlock.fencing.etcd.EtcdFence`: data in the etcd cluster that stores the locks.
   Instead of ``check``, it provides a comparison for your own transaction.
 - :class:`fencedlock.fencing.s3.S3Fence`: boto3, on a store with conditional writes
+- :class:`fencedlock.fencing.file.FileFence`: a file on a local disk
 - :class:`fencedlock.fencing.mongodb.MongoFence`: PyMongo
 - :class:`fencedlock.fencing.memory.MonotonicFence`: state in the memory of this process
 - :mod:`fencedlock.fencing.http`: an HTTP header, and middleware for ASGI and WSGI services

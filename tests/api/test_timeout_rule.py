@@ -34,7 +34,7 @@ INVALID = [math.nan, True, False, "5", Decimal(5), 1j]
 EXCEPTIONS = {
     r".*\.acquire": "keeps the rules of its counterpart in threading",
     r"fencedlock\.compat\..*": "keeps the rules of the library that it replaces",
-    r".*\.(EtcdFence|S3Fence)": "limits requests to a data store, and does not wait for a lock",
+    r".*\.(Etcd|File|S3)Fence": "limits requests to a data store, and does not wait for a lock",
 }
 
 

@@ -14,6 +14,7 @@ import asyncio
 import json
 import pkgutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from importlib import import_module
@@ -268,6 +269,7 @@ def use_sqlite() -> Iterator[None]:
     import aiosqlite
 
     yield
+    from fencedlock.fencing.file import FileFence
     from fencedlock.fencing.sqlite import SQLiteFence
 
     async def in_task() -> None:
@@ -279,6 +281,9 @@ def use_sqlite() -> Iterator[None]:
     with _holding("memory://") as token:
         _transact(sqlite3.connect(":memory:"), SQLiteFence(), token)
         asyncio.run(in_task())
+        if sys.platform != "win32":
+            with tempfile.TemporaryDirectory() as folder:
+                FileFence(f"{folder}/report").put(token, b"1")
 
 
 def use_mysql(database: dict[str, Any]) -> Iterator[None]:
