@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,90 +22,132 @@ PAGE = DOCS / "howto" / "stopping.rst"
 
 pytestmark = pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here")
 
-# Each job works until it is stopped. Its cleanup lasts until the test sends a line.
+# A job prints "working", and waits for a line. After "finish", it ends. After "go on", it works
+# until it is stopped. The job of a task also has a cleanup, which waits for another line.
 JOBS = {
     "thread": """
-import itertools, sys
+import sys
 
-def step(token):
-    print("working", flush=True)
-    while not Lock(f"{sys.argv[2]}/stop").locked():
-        time.sleep(0.01)
-    print("cleaning up", flush=True)
-    input()
+def steps():
+    yield lambda token: print("working", flush=True)
+    if input() == "finish":
+        yield lambda token: None
+        return
+    while True:
+        yield lambda token: time.sleep(0.01)
 
 fencedlock.configure(sys.argv[1])
-run_job(sys.argv[2], itertools.repeat(step))
+print(run_job(sys.argv[2], steps()), flush=True)
 """,
     "task": """
 import sys
 
 async def work(token):
     print("working", flush=True)
+    line = asyncio.ensure_future(asyncio.to_thread(input))
     try:
-        await asyncio.Event().wait()
+        if await asyncio.shield(line) != "finish":
+            await asyncio.Event().wait()
     finally:
-        print("cleaning up", flush=True)
-        await asyncio.to_thread(input)
+        await line
 
 fencedlock.configure(sys.argv[1])
-asyncio.run(run_job(sys.argv[2], work))
+print(asyncio.run(run_job(sys.argv[2], work)), flush=True)
 """,
 }
 RECIPES = {"thread": "def run_job(name, steps)", "task": "def run_job(name, work)"}
 
 
-@pytest.mark.parametrize("kind", JOBS)
-def test_stop_job_waits_for_the_cleanup_and_spares_the_next_job(
-    kind: str, family: str, server_of: ServerOf, name: str, tmp_path: Path
-) -> None:
-    url = server_of(family).url
-    code = definitions_of(PAGE, RECIPES[kind])
+@pytest.fixture(params=JOBS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def url(family: str, server_of: ServerOf) -> str:
+    return server_of(family).url
+
+
+@pytest.fixture
+def client(url: str) -> Iterator[fencedlock.Client]:
+    with fencedlock.configure(url) as client:
+        yield client
+
+
+@pytest.fixture
+def start_job(kind: str, url: str, name: str, tmp_path: Path) -> Iterator[Callable[[], Program]]:
+    code = definitions_of(PAGE, RECIPES[kind]) + JOBS[kind]
+
+    def start() -> Program:
+        job = Program(sys.executable, "-c", code, url, name, folder=tmp_path)
+        stack.callback(job.kill)
+        return job
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+def stop_job(kind: str, name: str, client: fencedlock.Client) -> Callable[..., None]:
     recipe: dict[str, Any] = {}
-    exec(code, recipe)
-    released = []
-    lock_class = recipe["Lock"]
+    exec(definitions_of(PAGE, RECIPES[kind]), recipe)
 
-    class RecordedLock(lock_class):  # type: ignore[misc, valid-type]
-        def release(self) -> Any:
-            released.append(self.name)
-            return super().release()
-
-    recipe["Lock"] = RecordedLock
-
-    def stop_job() -> None:
-        if coroutine := recipe["stop_job"](name):
+    def stop(*arguments: object, **options: object) -> None:
+        if coroutine := recipe["stop_job"](name, *arguments, **options):
             asyncio.run(coroutine)
 
-    with fencedlock.configure(url) as client, ThreadPoolExecutor() as pool, ExitStack() as stack:
+    return stop
 
-        def start_job() -> Program:
-            job = Program(sys.executable, "-c", code + JOBS[kind], url, name, folder=tmp_path)
-            stack.callback(job.kill)
-            return job
 
-        first = start_job()
-        first.expect("working")
-        stopping = pool.submit(stop_job)
-        first.expect("cleaning up")
-        eventually(lambda: len(client.inspect(name).waiters) == 1)
-        second = start_job()
-        eventually(lambda: len(client.inspect(name).waiters) == 2)
-        assert not stopping.done()
+@pytest.mark.parametrize("clicks", [1, 2])
+def test_stop_job_waits_for_the_job_and_spares_the_next_job(
+    start_job: Callable[[], Program],
+    stop_job: Callable[..., None],
+    client: fencedlock.Client,
+    name: str,
+    clicks: int,
+) -> None:
+    def count_callers_of_stop_job() -> int:
+        return sum(each.locked + len(each.waiters) for each in client.locks(f"{name}/stop"))
 
-        first.tell("")
-        stopping.result()
-        first.end()
-        assert released == [f"{name}/stop", name]  # Otherwise the next job may see the signal.
+    first = start_job()
+    first.expect("working")
+    second = start_job()
+    eventually(lambda: client.inspect(name).waiters)
+    with ThreadPoolExecutor() as pool:
+        stopping = [pool.submit(stop_job) for _ in range(clicks)]
+        eventually(lambda: count_callers_of_stop_job() == clicks)
+        assert not any(each.done() for each in stopping)
+        first.tell("go on")
+        first.expect("stopped")
         second.expect("working")
+        for each in stopping:
+            each.result()
+    second.tell("finish")
+    second.expect("finished")
 
-        stopping = pool.submit(stop_job)
-        second.expect("cleaning up")
-        eventually(lambda: client.inspect(name).waiters)
-        second.tell("")
-        stopping.result()
-        second.end()
+    stop_job()  # No job is running.
+    assert is_free(client, name)
+    assert count_callers_of_stop_job() == 0
 
-        stop_job()  # No job is running.
-        assert is_free(client, name)
-        assert is_free(client, f"{name}/stop")
+
+def test_a_signal_or_a_late_request_for_an_earlier_job_does_not_stop_the_next_job(
+    start_job: Callable[[], Program], stop_job: Callable[..., None], name: str
+) -> None:
+    with fencedlock.Lock(name) as earlier:
+        pass
+    job = start_job()
+    job.expect("working")
+    stop_job(int(earlier))
+    with fencedlock.Lock(f"{name}/stop/{int(earlier)}"):  # Its holder is paused, or has crashed.
+        job.tell("finish")
+        job.expect("finished")
+
+
+def test_stop_job_gives_up_and_withdraws_its_signal(
+    stop_job: Callable[..., None], client: fencedlock.Client, name: str
+) -> None:
+    with fencedlock.Lock(name):
+        with pytest.raises(TimeoutError):
+            stop_job(timeout=0.01)
+        eventually(lambda: not list(client.locks(f"{name}/stop")))
