@@ -2,43 +2,69 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import fencedlock
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.docs.pages import DOCS, definitions_of
 from tests.support.fixture_types import ServerOf
 
 pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
 
 
-def test_repeated_and_late_steps_do_not_disturb_the_next_workflow(
-    family: str, server_of: ServerOf, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     monkeypatch.chdir(tmp_path)
-    recipe: dict[str, Any] = {}
-    exec(definitions_of(DOCS / "howto" / "handover.rst", "def begin("), recipe)
-    begin, step, finish = recipe["begin"], recipe["step"], recipe["finish"]
-    url = server_of(family).url
+    names: dict[str, Any] = {}
+    exec(definitions_of(DOCS / "howto" / "handover.rst", "def begin("), names)
+    return SimpleNamespace(**names)
 
+
+def test_repeated_and_late_steps_do_not_disturb_the_next_workflow(
+    recipe: SimpleNamespace, family: str, server_of: ServerOf, name: str
+) -> None:
+    url = server_of(family).url
     with fencedlock.configure(url):
-        first = begin(name)
+        first = json.loads(json.dumps(recipe.begin(name)))
     with fencedlock.configure(url) as client:  # another worker
         assert client.inspect(name).locked
         for _ in range(2):
-            step(first)
+            recipe.step(first)
         for _ in range(2):
-            finish(client, first)
+            recipe.finish(first)
         with (lock := fencedlock.Lock(name)).within(60):
-            assert lock.abandoned
+            assert not lock.abandoned
 
-        second = begin(name)
-        step(second)
+        second = recipe.begin(name)
+        recipe.step(second)
         with pytest.raises(fencedlock.StaleTokenError):
-            step(first)
-        finish(client, first)
+            recipe.step(first)
+        recipe.finish(first)
         assert client.inspect(name).locked
-        finish(client, second)
+        recipe.finish(second)
         assert not client.inspect(name).locked
+
+
+def test_finish_does_not_end_an_open_transaction_on_postgresql(
+    recipe: SimpleNamespace, server_of: ServerOf, name: str
+) -> None:
+    psycopg = pytest.importorskip("psycopg", reason="psycopg is not installed")
+    server: Any = server_of("postgresql")
+    url = server.new_database()
+    with fencedlock.configure(url), psycopg.connect(url, autocommit=True) as db:
+        db.execute("CREATE TABLE results (step int)")
+        workflows = []
+        for step in (1, 2):
+            workflows.append(recipe.begin(name))
+            with db.transaction():
+                token = fencedlock.FencingToken.parse(workflows[-1]["token"])
+                PostgreSQLLockFence().check(db, token)
+                db.execute("INSERT INTO results VALUES (%s)", [step])
+                for workflow in workflows * 2:
+                    recipe.finish(workflow)
+        assert db.execute("SELECT step FROM results ORDER BY step").fetchall() == [(1,), (2,)]
