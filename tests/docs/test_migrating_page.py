@@ -5,6 +5,7 @@ The tests run the code in the tables' cells, with the real library on the left s
 
 from __future__ import annotations
 
+import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -120,3 +121,15 @@ def test_a_flock_call_and_its_replacement_raise_if_the_lock_is_busy(
         pytest.raises(BlockingIOError),
     ):
         other_thread.submit(run_with_body, replacement, lock=lock, rwlock=rwlock).result()
+
+
+@pytest.mark.parametrize(
+    ("call", "table"), [("FileLock(path)", "filelock"), ('file = open(path, "a")', "fcntl.flock")]
+)
+def test_hosts_with_different_lock_files_get_the_same_lock(call: str, table: str) -> None:
+    code = replacement_of(call, table).removeprefix("lock = ")
+    names = {
+        eval(code, {"Lock": str, "RLock": str, "os": os, "path": f"{tmpdir}/mail.lock"})
+        for tmpdir in ("/tmp", "/var/tmp")
+    }
+    assert len(names) == 1
