@@ -1,7 +1,7 @@
 import fencedlock
 import pytest
 from alembic import command
-from fencedlock.testing import lose
+from fencedlock.testing import hold_elsewhere, lose
 from models import Order
 from service import fence
 from sqlalchemy import select
@@ -31,6 +31,8 @@ def test_a_stale_write_is_refused(http, order_id, connection, monkeypatch):
 
     def check_too_late(session, token):
         lose(token.lock)  # as if the worker had frozen for longer than its ttl
+        with hold_elsewhere(token.lock) as newer_token:
+            check(session, newer_token)
         check(session, token)
 
     monkeypatch.setattr(fence, "check", check_too_late)

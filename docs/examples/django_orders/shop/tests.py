@@ -26,13 +26,15 @@ class PaymentTests(TestCase):
     def test_a_stale_write_is_refused(self):
         add_payment = views.add_payment
 
-        def after_a_pause(*arguments):
-            lose("orders/7")
-            return add_payment(*arguments)
+        def after_a_pause(token, order_id, amount):
+            lose(token.lock)
+            with hold_elsewhere(token.lock) as newer_token:
+                add_payment(newer_token, order_id, 12)
+            return add_payment(token, order_id, amount)
 
         with mock.patch.object(views, "add_payment", after_a_pause):
             assert pay(30).status_code == 409
-        assert not Order.objects.exists()
+        assert Order.objects.get().paid == 12
 
     def test_the_migrations_are_complete(self):
         call_command("makemigrations", check=True, verbosity=0)
