@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 import weakref
 
-from fencedlock._client.client import Client, closed_defaults, state_of
+from fencedlock._client.client import Client, closed_defaults, server_and_namespace_of, state_of
 from fencedlock._client.default import default_client, existing_default_client
 from fencedlock._core.claims import Hold
 from fencedlock._platform.process import finalizing_error, in_child, not_forked, reset_if_forked
@@ -97,13 +97,14 @@ class ClientSelector:
         return bool(self.pins) or self._is_held_in(state)
 
     def _client_for(self, default: Client) -> Client:
-        """Return the default client, or a closed one in which the name is still held.
+        """Return the default client, or a closed one in which the same lock is still held.
 
         That lock was acquired with ``client=``. If its holder nested the lock in the new default
         client, it would wait for itself.
         """
         for client in closed_defaults():
-            if self._is_held_in(state_of(client)):
+            is_same = server_and_namespace_of(client) == server_and_namespace_of(default)
+            if is_same and self._is_held_in(state_of(client)):
                 return client
         return default
 

@@ -291,6 +291,16 @@ def test_leases_are_renewed_while_close_withdraws_waiters(
 # --- releases that need several attempts
 
 
+def retry_until(is_done: threading.Event, client: Client) -> None:
+    """Give the client a release that fails until the event is set."""
+
+    def retry(_seconds: float) -> None:
+        if not is_done.is_set():
+            raise fencedlock.BackendUnavailableError("no response")
+
+    client._state.scheduler.clean_up("a release", retry, lambda: float("inf"))
+
+
 @pytest.mark.not_in_memory
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_release_after_close_is_retried_and_its_loss_is_reported(
@@ -323,14 +333,9 @@ def test_garbage_collection_does_not_end_a_closed_client_that_is_retrying(
     leaving = fencedlock.connect(backend.url)
     state = leaving._state
     is_done = threading.Event()
-
-    def retry(_seconds: float) -> None:
-        if not is_done.is_set():
-            raise fencedlock.BackendUnavailableError("no response")
-
     with fencedlock.RLock(name, client=leaving):
         leaving.close()
-        state.scheduler.clean_up("a release", retry, lambda: float("inf"))
+        retry_until(is_done, leaving)
     reference = weakref.ref(leaving)
     del leaving
     eventually(lambda: collect_garbage() or reference() is None)
@@ -459,6 +464,31 @@ def test_a_name_in_use_stays_with_the_closed_default_client(
         assert late.result(60) > int(token)
     wait_until_ended(default)
     assert enter() > int(token)
+
+
+@pytest.mark.server_independent
+def test_a_lock_of_a_closed_default_client_is_not_reentered_from_another_namespace(
+    default: Client, backend: LockServer, name: str
+) -> None:
+    with fencedlock.RLock(name, client=default):
+        default.close()
+        other = fencedlock.configure(backend.url, namespace="other")
+        with fencedlock.RLock(name):
+            assert other.inspect(name).locked
+
+
+@pytest.mark.server_independent
+def test_closing_the_next_default_client_does_not_end_the_retries_of_the_former_one(
+    default: Client, name: str
+) -> None:
+    is_done = threading.Event()
+    with fencedlock.RLock(name):
+        default.close()
+        retry_until(is_done, default)
+    fencedlock.default_client().close()
+    assert not default._state.is_ending
+    is_done.set()
+    wait_until_ended(default)
 
 
 @pytest.mark.server_independent

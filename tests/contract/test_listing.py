@@ -10,6 +10,7 @@ import pytest
 
 import fencedlock
 from fencedlock._backends.etcd.rpc.attempts import Attempt
+from fencedlock._backends.etcd.rpc.methods import TXN
 from fencedlock._core.backend import MAX_INSPECTED
 from fencedlock._core.capabilities import Feature
 from tests.support.waiting import eventually
@@ -92,3 +93,33 @@ def test_the_leases_of_many_clients_are_read_concurrently(
         monkeypatch.undo()
     assert [round(info.remaining / 600) for info in infos] == [1, 2, 3, 4, 5]
     assert not [path for path in one_by_one if path.endswith("TimeToLive")]
+
+
+def test_a_foreign_key_on_one_server_of_a_quorum_hides_no_lock(own_server, connect, name):
+    servers = [own_server() for _ in range(3)]
+    hosts = ",".join(f"127.0.0.1:{each.port}" for each in servers)
+    client = connect(f"redis+quorum://{hosts}", namespace="shop", ttl=600, quarantine=0)
+    first, second, third = (each.client() for each in servers)
+    with first, second, third, fencedlock.Lock(name, client=client):
+        eventually(lambda: all(raw.exists(f"shop:{{{name}}}") for raw in (first, second, third)))
+        third.flushall()
+        first.mset({"shop:{foreign}": "x", "shop:{foreign}:queue": "x"})
+        assert [info.name for info in client.locks()] == [name]
+
+
+@pytest.mark.parametrize("family", ["etcd"])
+def test_a_full_etcd_still_shows_its_locks(family, server_of, connect, name, monkeypatch):
+    client = connect(server_of(family).url, ttl=600)
+    call = Attempt.call
+
+    def refuse_transactions(attempt, method, request):
+        if method is TXN:
+            raise fencedlock.BackendError("database space exceeded")
+        return call(attempt, method, request)
+
+    names = [f"{name}/1", f"{name}/2"]
+    with fencedlock.MultiLock([fencedlock.RLock(each, client=client) for each in names]):
+        monkeypatch.setattr(Attempt, "call", refuse_transactions)
+        listed = [info.name for info in client.locks(name)]
+        monkeypatch.undo()
+    assert listed == names

@@ -114,6 +114,27 @@ def test_the_metrics_of_the_default_client_include_the_holds_of_a_former_one(
     first.close()
 
 
+FORK_AFTER_CLOSE = """
+import os, fencedlock
+from fencedlock.contrib.prometheus import Collector
+client = fencedlock.configure("memory://")
+Collector()
+with fencedlock.Lock("a"):
+    pass
+client.close()
+if os.fork() == 0:
+    samples = client.statistics().samples()
+    print(sum(each.buckets[-1] for each in samples if each.buckets), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_forked_child_does_not_continue_the_counts_of_a_closed_default_client() -> None:
+    output = subprocess.check_output([sys.executable, "-c", FORK_AFTER_CLOSE], cwd=ROOT, text=True)
+    assert output == "0\n"
+
+
 def test_opentelemetry_gets_counters_and_a_span_for_a_wait(client: Client, name: str) -> None:
     from opentelemetry.sdk.metrics import MeterProvider
     from opentelemetry.sdk.metrics.export import InMemoryMetricReader

@@ -46,6 +46,7 @@ from fencedlock._platform.process import not_forked, reset_if_forked
 from fencedlock._platform.sockets import is_plain, readable_among
 from fencedlock._platform.threads import (
     Outcome,
+    interpreter_ends,
     is_heartbeat_thread,
     is_service_thread,
     run_in_background,
@@ -562,7 +563,9 @@ class Connections:
         this also limits the wait for steps that have no timeout: the lookup of the host name, and
         the user's credential provider or connection class.
         """
-        opening = Outcome(partial(self._grow, place, now_seconds() + self._handshake_seconds))
+        # At exit there is no other thread, so the handshake has only the caller's time.
+        until = patience.until if interpreter_ends() else now_seconds() + self._handshake_seconds
+        opening = Outcome(partial(self._grow, place, until))
 
         def open_and_wake() -> None:
             opening.produce()

@@ -18,6 +18,7 @@ from fencedlock._backends.redis.quorum.nodes import Node
 from fencedlock._backends.redis.quorum.votes import id_of_whole, key_of
 from fencedlock._core.info import LockInfo, Waiter
 from fencedlock._platform.clock import now_seconds
+from fencedlock.errors import BackendError, BackendUnavailableError
 
 STRAGGLER_SECONDS = 0.1
 """How long to wait for the slowest servers where their responses may affect the result."""
@@ -44,6 +45,8 @@ def inspect_at_all(
 
     Raises:
         BackendUnavailableError: No majority has responded.
+        BackendError: A server has refused to read several locks. One of them must not cost the
+            others that server's vote.
     """
     majority = len(nodes) // 2 + 1
 
@@ -60,7 +63,12 @@ def inspect_at_all(
     calls = [partial(ask, node) for node in nodes]
     results = ask_all(nodes, calls, timeout_seconds, is_enough, STRAGGLER_SECONDS)
     raise_if_no_majority(nodes, results)
-    return [_combined(reports, len(nodes)) for reports in _by_lock(results)]
+    infos = [_combined(reports, len(nodes)) for reports in _by_lock(results)]
+    for result in results:
+        is_silent = isinstance(result, BackendUnavailableError)
+        if isinstance(result, Exception) and not is_silent and len(infos) > 1:
+            raise BackendError(str(result))
+    return infos
 
 
 def _by_lock(results: Sequence[object]) -> list[tuple[_Report, ...]]:
