@@ -15,7 +15,7 @@ local now_us = time[1] * 1000000 + time[2]
 local token = math.max(now_us, last + 1)
 if KEYS[2] then
   local ttl_ms = ARGV[2] + math.floor((token - now_us) / 1000)
-  -- The number is formatted, because Lua would print one of this size as 1.79e+15.
-  redis.call('SET', KEYS[2], string.format('%.0f', token), 'PX', ttl_ms)
+  -- The numbers are formatted, because Redis 7.2.0 to 7.2.4 would write a round one as 1e+8.
+  redis.call('SET', KEYS[2], string.format('%.0f', token), 'PX', string.format('%.0f', ttl_ms))
 end
 return token

@@ -16,6 +16,7 @@
 -- The fence's TTL is extended in large steps, because each change of the key breaks the WATCH of
 -- another thread, even if the token does not increase.
 -- Tokens are compared as decimal strings, because Lua's numbers are not precise enough.
+-- The TTL is formatted, because Redis 7.2.0 to 7.2.4 would write a round number as 1e+8.
 do
     if #ARGV == 0 then return end;
     if KEYS[1] ~= ARGV[4] then return redis.error_reply('FENCEDLOCKRENAMED key') end;
@@ -32,7 +33,9 @@ do
     if token ~= ARGV[1] then redis.call('HSET', KEYS[1], 'token', ARGV[1], 'lock', ARGV[2]) end;
     local life_ms, left_ms = tonumber(ARGV[3]), redis.call('PTTL', KEYS[1]);
     if life_ms == 0 and left_ms >= 0 then redis.call('PERSIST', KEYS[1]) end;
-    if life_ms > 0 and left_ms < life_ms then redis.call('PEXPIRE', KEYS[1], 2 * life_ms) end;
+    if life_ms > 0 and left_ms < life_ms then
+        redis.call('PEXPIRE', KEYS[1], string.format('%.0f', 2 * life_ms))
+    end;
 end;
 local function theirs(list, first)
     local own = {};

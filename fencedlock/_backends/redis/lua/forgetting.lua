@@ -15,9 +15,13 @@ local function forget_soon(token, channels, kept_ms)
     elseif not pcall(call, 'HSET', high_water, 'token', token, 'at', now) then
       mark = nil
     elseif mark < last - last % DAY_US then -- the TTL has a day to spare, so it is set once a day
-      call('PEXPIRE', high_water, @mark_ms@ + lead_ms)
+      call('PEXPIRE', high_water, string.format('%.0f', @mark_ms@ + lead_ms))
     end
   end
-  local life_ms = mark and '@idle_ms@' or @unmarked_ms@ + lead_ms
-  call('PEXPIRE', lock, kept_ms and life_ms + kept_ms or life_ms)
+  if kept_ms or lead_ms > 0 then
+    local life_ms = mark and @idle_ms@ or @unmarked_ms@ + lead_ms
+    call('PEXPIRE', lock, string.format('%.0f', life_ms + (kept_ms or 0)))
+  else -- An ordinary release formats no number, because that is slow.
+    call('PEXPIRE', lock, mark and '@idle_ms@' or '@unmarked_ms@')
+  end
 end

@@ -8,7 +8,8 @@ local function position_of(place)
   local ticket, position = tonumber(call('ZSCORE', queue, place) or 0), 0
   while position < MAX_POSITION do
     local further = math.max(1, 2 * position)
-    local there = call('ZRANGE', queue, further, further, 'WITHSCORES')[2]
+    local index = tostring(further)
+    local there = call('ZRANGE', queue, index, index, 'WITHSCORES')[2]
     if not there or tonumber(there) > ticket then
       break
     end

@@ -51,7 +51,7 @@ local function queue_reader()
     at = at + 1
     if not page[2 * at] then
       local last = passed_over > 0 and passed_over + PAGE_PLACES or 0
-      page = call('ZRANGE', queue, passed_over, last, 'WITHSCORES')
+      page = call('ZRANGE', queue, tostring(passed_over), tostring(last), 'WITHSCORES')
       beats, at = {}, 1
       if page[3] then
         for first = 1, #page, 2 do
@@ -103,7 +103,7 @@ end
 -- expects. The other waiters find out with their keepalives. The caller, if there is one, finds out
 -- from the reply.
 local function ask_first_to_look(channels, caller)
-  local line = call('ZRANGE', queue, 0, MAX_LOOKED_AT - 1, 'WITHSCORES')
+  local line = call('ZRANGE', queue, '0', tostring(MAX_LOOKED_AT - 1), 'WITHSCORES')
   for at = 1, #line, 2 do
     local claim, left_us = waiter(line[at], line[at + 1])
     if claim and claim == caller then
@@ -144,7 +144,7 @@ local function awaits(channels, place, ticket, left_us, missed_us, caller)
     -- Record all missing waiters at once, so that many dead waiters delay the lock no longer than
     -- one.
     note_if_missing(channels, place, ticket)
-    local line = call('ZRANGE', queue, 0, MAX_PLACES, 'WITHSCORES')
+    local line = call('ZRANGE', queue, '0', tostring(MAX_PLACES), 'WITHSCORES')
     for at = 1, #line, 2 do
       note_if_missing(channels, line[at], line[at + 1])
     end
@@ -162,7 +162,7 @@ end
 
 -- Returns {claim, remaining_ms, holder, claim, ...} of all waiters that count as alive.
 local function living_waiters()
-  local line, found = {}, call('ZRANGE', queue, 0, MAX_PLACES, 'WITHSCORES')
+  local line, found = {}, call('ZRANGE', queue, '0', tostring(MAX_PLACES), 'WITHSCORES')
   for at = 1, #found, 2 do
     local claim, left_us, _, _, _, holder = waiter(found[at], found[at + 1])
     if claim and left_us > 0 then

@@ -19,7 +19,7 @@ if needed_us > 0 then
   local ahead_us = math.max(needed_us, was.ahead_us)
   call('HSET', lock, 'ahead', string.format('%.0f', ahead_us), 'more', 'a')
   local highest = math.max(was.issued, now_us + ahead_us)
-  call('PEXPIRE', lock, math.max(retention_ms(highest), was.left_ms))
+  set_ttl(math.max(retention_ms(highest), was.left_ms))
 end
 if was.kind and tonumber(call('HGET', lock, 'readers') or 0) <= tonumber(ARGV[1]) then
   call('HDEL', lock, 'readers') -- later readers must not share this token

@@ -31,7 +31,7 @@ local stored = tonumber(held[3]) or 0
 if operation < stored then
   lease_ms = math.max(lease_ms, left_ms)
 end
-call('PEXPIRE', lock, math.max(retention_ms(token), lease_ms))
+set_ttl(math.max(retention_ms(token), lease_ms))
 local beat = token .. ' ' .. now .. ' ' .. lease_ms
 if operation > stored then
   call('HSET', lock, 'beat', beat, 'count', ARGV[6], 'operation', ARGV[5], 'more', 'a')

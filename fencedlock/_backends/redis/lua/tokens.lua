@@ -8,10 +8,14 @@ local function retention_ms(token)
   return MEMORY_MS + math.max(0, math.floor((token - now_us) / 1000))
 end
 
+local function set_ttl(ttl_ms)
+  call('PEXPIRE', lock, string.format('%.0f', ttl_ms))
+end
+
 -- Makes sure that the lock's hash stays for at least this long.
 local function retain(ttl_ms)
   if call('PTTL', lock) < tonumber(ttl_ms) then
-    call('PEXPIRE', lock, ttl_ms)
+    set_ttl(ttl_ms)
   end
 end
 
@@ -19,7 +23,7 @@ end
 local function retain_if_ahead(token)
   if token - now_us >= SLACK_US then
     call('HSET', lock, 'at', now)
-    call('PEXPIRE', lock, retention_ms(token))
+    set_ttl(retention_ms(token))
   end
 end
 

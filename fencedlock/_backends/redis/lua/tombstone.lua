@@ -8,7 +8,7 @@ local function add_tombstone(claim, until_us)
     call('ZADD', withdrawn, string.format('%.0f', until_us), claim)
     local ttl_ms = math.ceil((until_us - now_us) / 1000)
     if ttl_ms > call('PTTL', withdrawn) then
-      call('PEXPIRE', withdrawn, ttl_ms)
+      call('PEXPIRE', withdrawn, string.format('%.0f', ttl_ms))
     end
   end
 end
