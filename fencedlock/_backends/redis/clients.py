@@ -89,9 +89,10 @@ def client_of(
         if "__init__" in vars(cls):
             known.update(inspect.signature(cls).parameters)
     address.refuse_other_options(known, "a Redis URL accepts redis-py's connection options and")
-    if with_tls and address.options.get("ssl_cert_reqs") != "none":
-        # By default, redis-py before 6 accepts a certificate for any host name.
-        pool_arguments["ssl_check_hostname"] = True
+    if with_tls:
+        # The default differs between versions of redis-py, and ssl refuses True without a check of
+        # the certificate.
+        pool_arguments["ssl_check_hostname"] = address.options.get("ssl_cert_reqs") != "none"
     # Our connections always use RESP2. For RESP3, redis-py would add internal settings to the pool.
     options = {name: value for name, value in address.options.items() if name != "protocol"}
     try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -143,26 +143,10 @@ class Connector:
         """Return a new, unopened connection with the client's current settings."""
         raise_if_patched_too_late()
         pool = self._pool
-        settings = {
-            key: value
-            for key, value in pool.connection_kwargs.items()
-            if not key.startswith(_UNCOPIED_SETTINGS)
-        }
-        retry = import_module(f"{self._package}.retry").Retry(
-            import_module(f"{self._package}.backoff").NoBackoff(), 0
-        )
-        settings.update(
-            decode_responses=False,
-            protocol=2,
-            retry=retry,
-            retry_on_timeout=False,
-            retry_on_error=[],
-            health_check_interval=0,
-        )
         cls = self._classes.get(pool.connection_class)
         if cls is None:
             cls = self._classes[pool.connection_class] = self._class_of(pool.connection_class)
-        return cls(**settings)
+        return cls(**own_settings(pool.connection_kwargs, self._package))
 
     def _class_of(self, connection_class: type) -> type:
         """Return the class to use in place of the user's connection class."""
@@ -365,6 +349,21 @@ class Connector:
         return BackendError(
             f"{where} sent an invalid response, so it may not be a Redis server: {words}"
         )
+
+
+def own_settings(theirs: Mapping[str, Any], package: str) -> dict[str, Any]:
+    """Return the settings of a user's connections, changed to RESP2, bytes and no retries."""
+    copied = {key: value for key, value in theirs.items() if not key.startswith(_UNCOPIED_SETTINGS)}
+    no_backoff = import_module(f"{package}.backoff").NoBackoff()
+    return {
+        **copied,
+        "decode_responses": False,
+        "protocol": 2,
+        "retry": import_module(f"{package}.retry").Retry(no_backoff, 0),
+        "retry_on_timeout": False,
+        "retry_on_error": [],
+        "health_check_interval": 0,
+    }
 
 
 def open_socket(connect: Callable[[], socket.socket]) -> socket.socket:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from fencedlock._backends.contact import Contact
 from fencedlock._backends.redis.clients import Endpoint, RedisClient
-from fencedlock._backends.redis.connector import Connector, open_socket
+from fencedlock._backends.redis.connector import Connector, open_socket, own_settings
 from fencedlock._backends.redis.errors import words_of
 from fencedlock._backends.redis.redis_py import ClientConnection, socket_of, with_socket_wrapper
 from fencedlock._backends.redis.wire import Wire
@@ -293,9 +293,9 @@ class Sentinels:
         try:
             # During a failover, the leading sentinel reports the new epoch together with the old
             # address. The second command returns the new address.
-            state = client.sentinel_master(self.service_name)
+            state = ask_sentinel(client, "MASTER", self.service_name)
             self._note_replacement(address, state, asked_at)
-            host, port = client.sentinel_get_master_addr_by_name(self.service_name)
+            host, port = ask_sentinel(client, "GET-MASTER-ADDR-BY-NAME", self.service_name)
             self._reports[address] = _read_report(state, (_text(host), int(port)))
             return _Master(int(state["config-epoch"]), (_text(host), int(port)))
         except Exception as error:
@@ -477,6 +477,14 @@ class SentinelConnector(Connector):
         return self.sentinels.where
 
 
+def ask_sentinel(sentinel: RedisClient, subcommand: str, service_name: str) -> Any:
+    """Send a ``SENTINEL`` command, and return the reply as the client package parses it.
+
+    The client's methods for these commands raise TypeError in several releases of redis-py.
+    """
+    return sentinel.execute_command(f"SENTINEL {subcommand}", service_name)
+
+
 def address_of(sentinel: RedisClient) -> str:
     """Return the host and the port of a sentinel, for messages."""
     settings = sentinel.connection_pool.connection_kwargs
@@ -544,15 +552,10 @@ def _own_client(
         return sock
 
     pool = sentinel.connection_pool
-    retry = import_module(f"{package}.retry").Retry(
-        import_module(f"{package}.backoff").NoBackoff(), 0
-    )
     settings = {
-        **pool.connection_kwargs,
+        **own_settings(pool.connection_kwargs, package),
         "socket_timeout": REQUEST_SECONDS,
         "socket_connect_timeout": REQUEST_SECONDS,
-        "retry": retry,
-        "decode_responses": False,
     }
     made = import_module(f"{package}.connection").ConnectionPool(
         connection_class=with_socket_wrapper(pool.connection_class, open_and_add), **settings
