@@ -33,26 +33,62 @@ _NEWER_FORMAT = "FL005"
 READ_ONLY = "25006"
 LOCK_NOT_AVAILABLE = "55P03"
 NO_PRIVILEGE = "42501"
-_TEMPORARY = ("40", "53", "55", "57", "58")
-"""The classes of SQLSTATEs for conflicts, exhausted resources, timeouts and I/O errors."""
+_TEMPORARY = ("40", "53", "55006", "57", "58")
+"""How the SQLSTATEs for conflicts, exhausted resources, timeouts and I/O errors begin.
+
+The rest of class 55 lasts until somebody changes an object or a setting.
+"""
+
+_NAME = re.compile(
+    r"""
+    "[^"]*" | »[^«]*« | «[^»]*»             # as libpq and PostgreSQL quote, in any language
+    | (?<!\w)'[^']*'                        # as psycopg quotes a host
+    | (?<=no\ such\ database:).*            # PgBouncer does not quote
+    | (?<=startup\ parameter:)\ \S+
+    """,
+    re.VERBOSE,
+)
+"""Matches a name in a message. Users choose these names, so they must not decide anything."""
 
 # libpq reports no SQLSTATE for a failed connection, so its English messages are matched.
-_NOT_NOW = ("the database system is", "too many", "connection slots", "no more connections")
+_NOT_NOW = (
+    "the database system is",
+    "not currently accepting connections",
+    "terminating connection",
+    "too many",
+    "connection slots",
+    "could not fork",
+    "out of memory",
+    # The others are from PgBouncer.
+    "no more connections",
+    "client connections exceeded",
+    'database "" is disabled',
+    "shutting down",
+    "query_wait_timeout",
+    "client_login_timeout",
+)
+_POOLER_RETRIES = "server login has been failing"
+"""PgBouncer can't log in to its server. Its newer releases add the reason, which may be lasting."""
 _READ_ONLY = ("session is read-only", "hot standby mode")
 _CHECK_ADDRESS = "; check the address, and that PostgreSQL is running"
 _LOGIN = "check the user and the password"
+_POOLER_RULES = "allow this client in PgBouncer's auth_hba_file"
 _ADVICE_BY_REFUSAL = {
     "authentication failed": _LOGIN,
     "no password supplied": _LOGIN,
     "not permitted to log in": _LOGIN,
     "no such user": _LOGIN,
+    "wrong password type": _LOGIN,
     "no such database": "check the name of the database",
     "certificate": "check the TLS options in the URL",
     "does not support SSL": "check sslmode in the URL",
+    "SSL required": "check sslmode in the URL",
     "does not exist": "check the names of the user and the database",
     "pg_hba.conf": "allow this client in pg_hba.conf",
+    "login rejected": _POOLER_RULES,
+    "no authentication method is found": _POOLER_RULES,
     "permission denied": "give the user the CONNECT privilege on the database",
-    "unsupported startup parameter": "remove that parameter, which the pooler does not accept",
+    "startup parameter": "remove that parameter, which the pooler does not accept",
     "configuration parameter": "check options= in the URL",
     "invalid ": "check the address and the options in the URL",
     "definition of service": "check the name of the service",
@@ -158,17 +194,23 @@ def words_of(error: Exception) -> str:
     return " ".join(str(error).split())
 
 
+def _says(words: str, *signs: str) -> bool:
+    """Return True if the message has one of the signs, other than in a name."""
+    without_names = _NAME.sub('""', words)
+    return any(sign in without_names for sign in signs)
+
+
 def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendError:
     """Explain a connection that has failed other than by a timeout. See decision 24."""
-    if [sign for sign in _NOT_NOW if sign in words]:
+    if _says(words, *_NOT_NOW):
         return _not_connected(target, words)
-    if [sign for sign in _READ_ONLY if sign in words]:
+    if _says(words, *_READ_ONLY):
         # The other hosts of the URL are down, so a failover may be in progress.
         return _not_connected(target, f"it is a standby or read-only: {words}")
     for sign, advice in _ADVICE_BY_REFUSAL.items():
-        if sign in words:
+        if _says(words, sign):
             return misconfigured(target, f"{words}; {advice}")
-    if was_reached:
+    if was_reached or _says(words, _POOLER_RETRIES):
         return _not_connected(target, words)
     why = words + _CHECK_ADDRESS
     return as_final(_not_connected(target, why))
@@ -181,7 +223,7 @@ def of_hosts(errors: list[Exception], failures: list[str]) -> Exception:
     """
 
     def rank(error: Exception) -> tuple[bool, bool, bool]:
-        may_pass = any(sign in str(error) for sign in (*_NOT_NOW, *_READ_ONLY))
+        may_pass = _says(str(error), *_NOT_NOW, *_READ_ONLY)
         return may_pass, isinstance(error, BackendMisconfiguredError), not is_final(error)
 
     error = max(errors, key=rank)

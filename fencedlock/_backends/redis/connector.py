@@ -346,9 +346,23 @@ class Connector:
             return BackendUnavailableError(f"{where} did not respond: {words}")
         if isinstance(error, self.exceptions.ResponseError):
             return BackendError(f"{where} returned an error: {said}")
+        if isinstance(error, self.exceptions.InvalidResponse) or _is_from_parser(error):
+            return BackendError(
+                f"{where} sent an invalid response, so it may not be a Redis server: {words}"
+            )
+        version = import_module(self._package).__version__
         return BackendError(
-            f"{where} sent an invalid response, so it may not be a Redis server: {words}"
+            f"a call of {self._package}-py {version} for {where} has failed with "
+            f"{type(error).__name__}: {words}. Check the client's options"
         )
+
+
+def _is_from_parser(error: Exception) -> bool:
+    """Return True if our parser, or that of the client package, could not read a reply."""
+    module = innermost_module(error)
+    return isinstance(error, ValueError) and (
+        module.startswith("fencedlock.") or "._parsers." in module
+    )
 
 
 def own_settings(theirs: Mapping[str, Any], package: str) -> dict[str, Any]:

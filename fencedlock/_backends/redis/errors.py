@@ -121,7 +121,7 @@ _BY_CLASS: dict[str, str] = {
 """Error codes by exception class, for the errors whose code redis-py and valkey-py strip."""
 
 _BY_WORDS: dict[str, str] = {
-    "running in protected mode": "DENIED",  # which also says "no password is set"
+    "in protected mode": "DENIED",  # which also says "no password is set"
     "used memory > 'maxmemory'": "OOM",
     "unauthenticated": "NOAUTH",
     "Authentication required": "NOAUTH",
@@ -129,6 +129,8 @@ _BY_WORDS: dict[str, str] = {
     "can't run this command": "NOPERM",
     "can't access at least one of the keys": "NOPERM",
     "SELECT is not allowed in cluster mode": "MOVED",
+    "while the cluster is down": "CLUSTERDOWN",  # a script under cluster-allow-reads-when-down
+    "access a non local key": "TRYAGAIN",  # a script that has emptied a key of a migrating slot
     "WAIT cannot be used with": "READONLY",
     "DB index is out of range": "SELECT",  # also a node of a Valkey cluster
     "no password is set": "WRONGPASS",
@@ -138,6 +140,11 @@ _BY_WORDS: dict[str, str] = {
 
 _CODE = re.compile(r"(?:^|[ :]-)([A-Z][A-Z0-9]+)(?= )")
 """Matches a code at the start of a message, or after the prefix that servers before 7.0 add."""
+
+_CHOSEN_TEXT = re.compile(
+    r"(, with args beginning with| connecting to | reading from ).*|\bUser \S+", re.DOTALL
+)
+"""Matches where a message quotes what users choose: a lock's name, an address or a user's name."""
 
 NO_TLS_ADVICE = "this port does not use TLS: use redis://, or the server's TLS port"
 
@@ -153,8 +160,7 @@ _TLS_ALERT = re.compile(r"\\x15\\x03|Protocol Error: b'\\x15|Protocol Error: b'\
 
 def meaning_of(error: Exception) -> Explanation:
     """Return what an error of the server means, and the advice to show with its message."""
-    # The rest of the message quotes our own command, which may contain the name of a lock.
-    words = str(error).partition(", with args beginning with")[0]
+    words = _CHOSEN_TEXT.sub("", str(error))
     if "max number of clients" in words:  # This error has no code, and needs no advice.
         return Explanation(Meaning.TRANSIENT)
     for pattern, advice in _WRONG_KIND.items():

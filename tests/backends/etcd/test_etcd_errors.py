@@ -16,6 +16,7 @@ import fencedlock
 from fencedlock._backends.etcd.rpc import connections as connections_module
 from fencedlock._backends.etcd.rpc.attempts import Attempt
 from fencedlock._backends.etcd.rpc.connections import Connections
+from fencedlock._backends.etcd.rpc.first_connection import NOT_CONNECTED, advice_for
 from fencedlock._backends.etcd.rpc.methods import TXN
 from fencedlock._backends.etcd.rpc.settings import Settings
 from tests.backends.etcd.elections import move_leadership
@@ -36,6 +37,8 @@ OUTAGES = [
     ("UNKNOWN", "raft: stopped"),
     ("UNKNOWN", "lease: unknown error(etcdserver is stopping)"),
     ("UNKNOWN", "context deadline exceeded"),
+    ("UNKNOWN", 'Post "http://etcd-auth:2380/leases": EOF'),  # Users choose the names of members.
+    ("UNKNOWN", "dial tcp: lookup etcdserver: no such host"),
     ("UNKNOWN", "etcdserver: too many requests"),
     ("UNKNOWN", "etcdserver: request cancelled"),
     ("UNKNOWN", "etcdserver: no leader"),  # as the grpc-proxy passes it on
@@ -104,6 +107,12 @@ def test_a_refusal_is_not_repeated(
     with pytest.raises(fencedlock.BackendError, match=details) as caught:
         connections.call(TXN, TXN.request(), 60)
     assert not isinstance(caught.value, fencedlock.BackendUnavailableError)
+
+
+@pytest.mark.parametrize("host", ["db", "refused", "unreachable", "http1", "ALPN"])
+def test_the_host_name_does_not_change_the_advice_for_a_certificate(host: str) -> None:
+    details = f"{NOT_CONNECTED}; last error: Peer name {host} is not in peer certificate"
+    assert "certificate is not trusted" in advice_for(details, uses_tls=True)
 
 
 def test_no_call_with_a_timeout_fails_while_the_leadership_moves(

@@ -96,7 +96,9 @@ def test_the_token_of_a_drop_in_lock_is_stored_without_numbers(raw: redis.Redis,
 def test_each_ttl_in_a_script_is_a_string() -> None:
     """This also covers the branches that the other tests do not reach."""
     ttl = re.compile(r"'PEXPIRE', [^,]+,\s+(.*)|'PX',\s+(.*)")
-    string = re.compile(r"(mark and )?'|ARGV\[\d\]\)|(MEMORY|QUEUE_TTL)_MS\)|string\.format\('%\.0f', ")
+    string = re.compile(
+        r"(mark and )?'|ARGV\[\d\]\)|(MEMORY|QUEUE_TTL)_MS\)|string\.format\('%\.0f', "
+    )
     found = [
         (path.name, "".join(groups))
         for path in ROOT.glob("fencedlock/**/*.lua")

@@ -28,6 +28,9 @@ _ADVICE = {
 }
 """The advice by a pattern in the text. The first pattern that is found counts."""
 
+_HOST_NAME = re.compile(r"Peer name \S+")
+"""Matches where the text of a failed connection quotes the host, which users choose."""
+
 _HUNG_UP = re.compile("Socket closed|reset by peer|Broken pipe|End of TCP stream")
 
 
@@ -40,7 +43,7 @@ def advice_for(details: str, *, uses_tls: bool) -> str:
     if NOT_CONNECTED not in details:
         return ""
     for pattern, advice in _ADVICE.items():
-        if re.search(pattern, details):
+        if re.search(pattern, _HOST_NAME.sub("", details)):
             return advice
     if not _HUNG_UP.search(details):
         return ""
