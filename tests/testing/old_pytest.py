@@ -1,4 +1,4 @@
-"""Checks the installed plugin under an old pytest: ``tox run -e pytest6,pytest7``.
+"""Checks the installed plugin under an old pytest: ``tox run -e pytest6,pytest7,pytest8``.
 
 This is a script, because the project's own tests need a new pytest.
 """
@@ -7,6 +7,8 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+import pytest
 
 UNUSED = "def test_it(): pass"
 MARKED = "import pytest\n@pytest.mark.fencedlock('db')\ndef test_it(): pass"
@@ -36,13 +38,14 @@ def output_of(code: str) -> str:
 
 
 if __name__ == "__main__":
-    advice = "upgrade to pytest 8"
+    is_supported = int(pytest.__version__.partition(".")[0]) >= 8
+    outcome = "1 passed" if is_supported else "upgrade to pytest 8"
     cases = {
         UNUSED: "1 passed",
         WITH_CLIENT: "1 passed",
-        MARKED: advice,
-        SHARING: advice,
-        CHOOSING: advice,
+        MARKED: outcome,
+        SHARING: outcome,
+        CHOOSING: outcome,
     }
     for code, expected in cases.items():
         output = output_of(code)
