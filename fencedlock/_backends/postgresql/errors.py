@@ -41,7 +41,7 @@ The rest of class 55 lasts until somebody changes an object or a setting.
 
 _NAME = re.compile(
     r"""
-    "[^"]*" | »[^«]*« | «[^»]*»             # as libpq and PostgreSQL quote, in any language
+    "[^"]*" | »[^«]*« | «[^»]*»             # as libpq and PostgreSQL quote, also in translations
     | (?<!\w)'[^']*'                        # as psycopg quotes a host
     | (?<=no\ such\ database:).*            # PgBouncer does not quote
     | (?<=startup\ parameter:)\ \S+

@@ -62,7 +62,7 @@ def test_a_missing_database_is_recognized_whatever_its_name_is(
         "server login has been failing, cached error: connect failed (server_login_retry)",
     ],
 )
-def test_a_passing_refusal_of_the_first_connection_is_retried(words: str) -> None:
+def test_a_temporary_refusal_of_the_first_connection_is_retried(words: str) -> None:
     error = of_connection(REFUSED + words, TARGET, was_reached=False)
     assert type(error) is fencedlock.BackendUnavailableError
     assert not is_final(error)
