@@ -123,7 +123,7 @@ def _is_a(value: object, *names: str) -> bool:
 
 def _is_lasting(refusal: Exception) -> bool:
     """Return True if an ACL forbids one of the keys, or a proxy stores them on two servers."""
-    is_forbidden = _is_a(refusal, "NoPermissionError") and "key" in str(refusal)
+    is_forbidden = _is_a(refusal, "NoPermissionError") and "to access" in str(refusal)
     return is_forbidden or _is_a(refusal, "ClusterCrossSlotError")
 
 

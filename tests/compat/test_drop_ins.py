@@ -21,7 +21,7 @@ import valkey
 import fencedlock
 from fencedlock.compat import _steps as steps
 from fencedlock.compat import redis_lock, redis_py
-from fencedlock.compat._keys import _ISSUE_TOKEN, TOKEN_KEY
+from fencedlock.compat._keys import _ISSUE_TOKEN, TOKEN_KEY, _is_lasting
 from tests.support.drop_ins import DROP_INS, NOT_OWNED, Locks, each_of, original_of
 from tests.support.fixture_types import NewProxy, NewRedis
 from tests.support.proxy import HOLD, HOLD_AND_CUT
@@ -148,6 +148,11 @@ def test_tokens_increase_under_an_acl_with_a_key_prefix(
         assert tokens == sorted(set(tokens))
         refusals = sum(entry["count"] for entry in admin.acl_log())
         assert (refusals, admin.exists(token_key)) == ((1, 0) if token_key == TOKEN_KEY else (0, 1))
+
+
+def test_a_forbidden_command_is_not_taken_for_a_forbidden_key() -> None:
+    words = "User valkey has no permissions to run the 'evalsha' command"
+    assert not _is_lasting(redis.exceptions.NoPermissionError(words))
 
 
 @each_of(*DROP_INS)
