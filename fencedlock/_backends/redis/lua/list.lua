@@ -15,7 +15,9 @@ for _, key in ipairs(found[2]) do
     local held = redis.pcall('HMGET', key, 'owner', 'token', 'holder', 'beat', 'summary', 'format')
     -- A lock in a newer format may be in use, and inspect.lua reports the error.
     local is_newer = held[6] and held[6] ~= '1'
-    if is_newer or held[1] and left_of_lease(held[2], held[3], held[4]) > 0
+    -- A script can't read a key of a slot that this node is still importing.
+    local is_moving = held.err and string.find(held.err, 'non local key')
+    if is_newer or is_moving or held[1] and left_of_lease(held[2], held[3], held[4]) > 0
       or held[5] and string.find(held[5], '^%d+ %d+ [1-9]') then
       used[#used + 1] = key
     end
