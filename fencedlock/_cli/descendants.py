@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
+from fencedlock._cli.lifeline import Contact, InnerRuns
 from fencedlock._platform import liveness
 
 assert sys.platform != "win32"  # The command refuses to start there.
@@ -29,6 +30,10 @@ class ListedJobs:
 
     def __init__(self) -> None:
         self._known: list[int] = []
+
+    def contact(self, _inner_runs: InnerRuns) -> Contact:
+        """Return how an inner run finds this process. It is a job, and needs no connection."""
+        return Contact(os.getpid(), liveness.process_status("self").start_ticks)
 
     def are_running(self) -> bool:
         """Return True if a job is left. A job may run for hours, so this rarely scans ``/proc``."""
@@ -51,6 +56,12 @@ class UnlistedJobs:
         self._inherited: int | None = fcntl.fcntl(writer, fcntl.F_DUPFD, _FIRST_UNUSED_DESCRIPTOR)
         os.close(writer)
 
+    def contact(self, inner_runs: InnerRuns) -> Contact:
+        """Return how an inner run finds this process. Call this before the command starts."""
+        assert self._inherited is not None
+        inode = os.fstat(self._inherited).st_ino
+        return Contact(os.getpid(), None, inner_runs.listen(), self._inherited, inode)
+
     def are_running(self) -> bool:
         """Return True if a job is left. Call this only after the command has started."""
         if self._inherited is not None:
@@ -65,7 +76,7 @@ Jobs: TypeAlias = ListedJobs | UnlistedJobs
 
 def follow_jobs() -> Jobs:
     """Prepare to follow the background jobs of a command that is about to start."""
-    return ListedJobs() if adopt_orphans() and _has_proc() else UnlistedJobs()
+    return ListedJobs() if adopt_orphans() and liveness.has_proc() else UnlistedJobs()
 
 
 def reap(statuses: dict[int, int]) -> bool:
@@ -81,7 +92,7 @@ def reap(statuses: dict[int, int]) -> bool:
 
 def signal_all(number: int, *known: int) -> None:
     """Send a signal to all descendants of this process. Without ``/proc``, only to the known."""
-    for pid in list(_descendants()) if _has_proc() else known:
+    for pid in list(_descendants()) if liveness.has_proc() else known:
         with suppress(OSError):
             os.kill(pid, number)
 
@@ -94,13 +105,6 @@ def adopt_orphans() -> bool:
 def signal_at_end_of_parent(number: int) -> None:
     """Ask for a signal when the parent of this process ends. Only Linux supports this."""
     _prctl(_PR_SET_PDEATHSIG, number)
-
-
-def _has_proc() -> bool:
-    """Return True if ``/proc`` is mounted, and belongs to the PID namespace of this process."""
-    with suppress(OSError):
-        return sys.platform == "linux" and Path("/proc/self").readlink().name == str(os.getpid())
-    return False
 
 
 def _descendants() -> Iterator[int]:

@@ -57,7 +57,9 @@ COMMANDS = {
             "The lock is held until the command and its background jobs have ended. The command "
             "gets the fencing token in the environment variable FENCEDLOCK_TOKEN. If the lock is "
             "lost, the command is stopped. After 'fencedlock break' or data loss on the lock "
-            "server, the next holder may start before the command has stopped."
+            "server, the next holder may start before the command has stopped. A run inside "
+            "another run of the same lock gets the outer run's token, and waits only for the other "
+            "inner runs."
         ),
         exit_status=(
             "normally the status of the command. It is 75 if the lock is busy, 74 if the lock was "

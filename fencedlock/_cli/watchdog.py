@@ -17,13 +17,18 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any, NamedTuple
 
 from fencedlock._cli import descendants
+from fencedlock._cli.lifeline import Contact, Demand, InnerRuns, Lifeline, attach
+from fencedlock._cli.outer_runs import Holdings, OuterRun, variable_with
 from fencedlock._platform.clock import now_seconds
 
 assert sys.platform != "win32"  # The command refuses to start there.
+
+FAILED = 125
+"""The exit status after any error of ``fencedlock run`` itself, as for env(1)."""
 
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127
@@ -50,6 +55,9 @@ class Order(NamedTuple):
     """The local time at which the lease ends."""
     grace_seconds: float
     kills_leftovers: bool
+    holdings: Holdings
+    entered: list[Contact]
+    """The outer runs whose locks this run has entered."""
 
 
 class News(NamedTuple):
@@ -66,8 +74,9 @@ class Result(NamedTuple):
 
     status: int | None
     """The exit status, or the negative number of a signal. None if the command or its background
-    jobs were stopped, or the command was never started, because the lease was running out.
+    jobs were stopped, or the command was never started, because the lock was no longer safe.
     """
+    was_stopped_by_outer_run: bool = False
 
 
 def send(other: socket.socket, message: Order | News | Result) -> None:
@@ -99,15 +108,17 @@ def watch(holder: socket.socket, program: list[str]) -> None:
     handle((*PASSED_SIGNALS, *job_control), received.add)
     jobs = descendants.follow_jobs()
     order = Order(*receive(holder))
-    status = None
-    try:
-        if now_seconds() < order.deadline - order.grace_seconds:
-            command = _start(program, os.environ | order.environment, received)
-            status = _Supervision(holder, command.pid, jobs, order).wait()
-    except OSError as error:
-        say(f"can't run {program[0]!r}: {error.strerror}")
-        status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-    send(holder, Result(status))
+    with ExitStack() as stack:
+        try:
+            lifelines = [
+                stack.enter_context(closing(attach(Contact(*each)))) for each in order.entered
+            ]
+        except OSError as error:
+            say(f"can't reach the outer 'fencedlock run', which holds the same lock: {error}")
+            result = Result(FAILED)
+        else:
+            result = _Supervision(holder, jobs, lifelines, order, received).run(program)
+    send(holder, result)
     while holder.recv(4096):
         pass
 
@@ -146,12 +157,23 @@ def _start(
 class _Supervision:
     """Supervises one command and the processes that it starts."""
 
+    _pid: int
+    """The process of the command."""
+
     def __init__(
-        self, holder: socket.socket, pid: int, jobs: descendants.Jobs, order: Order
+        self,
+        holder: socket.socket,
+        jobs: descendants.Jobs,
+        lifelines: list[Lifeline],
+        order: Order,
+        received: set[int],
     ) -> None:
         self._holder = holder
-        self._pid = pid
         self._jobs = jobs
+        self._lifelines = lifelines
+        self._received = received
+        """The signals that this process has received."""
+        self._inner_runs = InnerRuns()
         self._order = order
         self._deadline = order.deadline
         self._has_holder = True
@@ -162,16 +184,36 @@ class _Supervision:
         self._kill_at = math.inf
         """When to send SIGKILL. It is set when SIGTERM is sent to all processes."""
         self._was_stopped = False
+        self._was_stopped_by_outer_run = False
         self._has_announced_jobs = False
 
-    def wait(self) -> int | None:
-        """Wait for the command and its jobs, and return the ``status`` for the :class:`Result`."""
+    def run(self, program: list[str]) -> Result:
+        """Start the command if the locks are still safe, and wait for it and its jobs."""
+        order = self._order
+        self._obey_outer_runs(now_seconds())
+        if self._was_stopped_by_outer_run or now_seconds() >= order.deadline - order.grace_seconds:
+            return Result(None, self._was_stopped_by_outer_run)
+        with closing(self._inner_runs):
+            run = OuterRun(self._jobs.contact(self._inner_runs), order.holdings)
+            environment = os.environ | order.environment | variable_with(run)
+            try:
+                command = _start(program, environment, self._received)
+            except OSError as error:
+                say(f"can't run {program[0]!r}: {error.strerror}")
+                return Result(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)
+            self._pid = command.pid
+            self._wait()
+        status = None if self._was_stopped else self._statuses[self._pid]
+        return Result(status, self._was_stopped_by_outer_run)
+
+    def _wait(self) -> None:
         woken, waker = socket.socketpair()
         waker.setblocking(False)
         signal.set_wakeup_fd(waker.fileno())
         while self._has_work():
             self._act(now_seconds())
             sources = [woken, self._holder] if self._has_holder else [woken]
+            sources += [each for lifeline in self._lifelines for each in lifeline.sources]
             ready = select.select(sources, [], [], POLL_SECONDS / 2)[0]
             if woken in ready:
                 woken.recv(4096)
@@ -179,7 +221,6 @@ class _Supervision:
             while self._has_holder and select.select([self._holder], [], [], 0)[0]:
                 self._read_news()
         signal.set_wakeup_fd(-1)
-        return None if self._was_stopped else self._statuses[self._pid]
 
     def _read_news(self) -> None:
         try:
@@ -189,6 +230,8 @@ class _Supervision:
             return
         self._deadline = news.deadline
         self._was_asked_to_stop |= news.signal in _STOP_SIGNALS
+        if news.signal == signal.SIGTERM and self._was_stopped_by_outer_run:
+            return  # the outer run has sent that signal, and the command has got its own already
         if news.signal and self._pid not in self._statuses:
             with suppress(OSError):  # the command may have switched to another user
                 self._pass_on(news)
@@ -202,7 +245,7 @@ class _Supervision:
     def _has_work(self) -> bool:
         """Return True while a process is left that the lock has to cover."""
         has_children = descendants.reap(self._statuses)
-        if self._pid not in self._statuses:
+        if self._inner_runs.are_running() or self._pid not in self._statuses:
             return True
         if not self._jobs.can_be_stopped:
             return not self._was_stopped and self._jobs.are_running()
@@ -215,25 +258,38 @@ class _Supervision:
 
     def _act(self, now: float) -> None:
         """Send the signals that are due."""
+        self._obey_outer_runs(now)
         if self._kill_at < math.inf:
             if now >= self._kill_at:
-                descendants.signal_all(signal.SIGKILL, self._pid)
+                self._signal_all(signal.SIGKILL)
+                self._inner_runs.kill()
         elif self._must_stop(now):
             self._was_stopped = True
             self._stop(now)
         elif self._pid in self._statuses:
             self._settle_leftovers(now)
 
+    def _obey_outer_runs(self, now: float) -> None:
+        demands = {lifeline.demand() for lifeline in self._lifelines}
+        if demands - {Demand.NOTHING}:
+            self._was_stopped = True
+            self._was_stopped_by_outer_run = True
+        if Demand.KILL in demands:
+            self._kill_at = now
+
     def _must_stop(self, now: float) -> bool:
         stop_at = self._deadline - POLL_SECONDS - self._order.grace_seconds
-        return now >= stop_at or not self._has_holder
+        return now >= stop_at or not self._has_holder or self._was_stopped_by_outer_run
 
     def _settle_leftovers(self, now: float) -> None:
         """Stop the processes that outlive the command, or say why the lock is still held."""
         self._ended_at = min(self._ended_at, now)
         is_overdue = now >= self._ended_at + self._order.grace_seconds
         if self._jobs.can_be_stopped and self._was_interrupted():
-            self._stop(now)
+            if self._lifelines and signal.SIGTERM in self._received:
+                self._plan_kill(now)  # the outer run has sent SIGTERM to these processes too
+            else:
+                self._stop(now)
         elif self._jobs.can_be_stopped and self._order.kills_leftovers and is_overdue:
             say("stopping the processes that the command left running")
             self._stop(now)
@@ -243,9 +299,16 @@ class _Supervision:
 
     def _stop(self, now: float) -> None:
         """Send SIGTERM to all processes, and choose the time for SIGKILL."""
+        self._plan_kill(now)
+        self._signal_all(signal.SIGTERM)
+        self._inner_runs.stop()
+
+    def _plan_kill(self, now: float) -> None:
         self._kill_at = now + self._order.grace_seconds
         last_moment = self._deadline - POLL_SECONDS
         if now < last_moment:  # if the lock is already lost, a shorter grace period would not help
             self._kill_at = min(self._kill_at, last_moment)
+
+    def _signal_all(self, number: int) -> None:
         # The PID of a command that has ended may belong to another process by now.
-        descendants.signal_all(signal.SIGTERM, *{self._pid}.difference(self._statuses))
+        descendants.signal_all(number, *{self._pid}.difference(self._statuses))

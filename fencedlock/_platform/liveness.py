@@ -12,6 +12,7 @@ import hashlib
 import os
 import re
 import sys
+from contextlib import suppress
 from typing import Literal, NamedTuple
 
 from fencedlock._platform.ids import CHARACTER, bytes_of, text_of
@@ -113,6 +114,13 @@ class ProcessStatus(NamedTuple):
     threads: int
     start_ticks: int
     """When the process started, in clock ticks since the boot."""
+
+
+def has_proc() -> bool:
+    """Return True if ``/proc`` is mounted, and belongs to the PID namespace of this process."""
+    with suppress(OSError):
+        return sys.platform == "linux" and os.readlink("/proc/self") == str(os.getpid())
+    return False
 
 
 def process_status(pid: int | Literal["self"]) -> ProcessStatus:

@@ -88,9 +88,9 @@ def test_run_passes_token_and_stdin_and_returns_the_exit_status(
         ("x -E 256 -- true", 2),
         ("x --permits 1 -- RUN x --permits 2 -- true", 0),
         ("x -- sh -c '(sleep 0.2; : >log) &' && test -e log", 0),
-        ("x -- RUN x -- true", 125),
+        ("x -- RUN x -- true", 0),
         ("x --grace 0.1 -- sh -c 'sleep 0.5 &' 2</dev/null", 0),  # the message can't be written
-        ("x --permits 1 -- RUN x --permits 1 -- true", 125),
+        ("x --permits 1 -- RUN x --permits 1 -- true", 0),
         ("x -n --url redis://127.0.0.1:1 -- true", 125),
         ("x --read --at-least 1 -- true", 125),
         ("x y --grace 0.1 -- sh -c 'sleep 0.5 &'", 0),
@@ -395,7 +395,7 @@ class TestPostgreSQL:
         [
             ("x y -- false", 1),
             ("x --candidate a -- true", 0),
-            ("x -- RUN x -- true", 125),
+            ("x -- RUN x -- true", 0),
             ("x --permits 2 -- RUN x --permits 2 -- sh -c 'exit $FENCEDLOCK_SLOT'", 1),
             ("x --read -- true", 0),
         ],
