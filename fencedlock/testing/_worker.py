@@ -20,7 +20,7 @@ from fencedlock._runtime.lifecycle import close_by_force
 from fencedlock._runtime.takeover import take_over
 from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock._sync.semaphore import Permit
-from fencedlock.errors import FencedLockError
+from fencedlock.errors import AcquireCancelledError, FencedLockError
 from fencedlock.testing._locks import (
     HOLD,
     OUTAGE_SECONDS,
@@ -69,12 +69,12 @@ class Worker:
         timeout: float = -1,
         note: str = "",
     ) -> ObjectOwnedLock:
-        """Acquire a lock, and return it. Raises AcquireTimeoutError."""
+        """Acquire a lock, and return it. Raises AcquireTimeoutError or WouldDeadlockError."""
         hold = self.new_lock(name, permit_request)
         if note:
             add_note(hold, note)
-        with Wait(self.client, [name]):
-            if not hold.acquire(timeout=timeout):
+        with Wait(self.client, [name]) as wait:
+            if not hold.acquire(timeout=timeout, cancel=wait.cancel):
                 raise handle_of(hold).timeout_error(timeout)
         return hold
 
@@ -122,8 +122,10 @@ class Worker:
             f"{self._config.option.fencedlock_run_id!r} have finished"
         )
         announce = partial(say, self._config, text) if self._may_share_run else None
-        with Wait(self.client, [group], announce=announce):
+        with Wait(self.client, [group], announce) as wait:
             while self.has_living_members(group):
+                if wait.cancel.cancelled:
+                    raise AcquireCancelledError
                 sleep(POLL_SECONDS)
 
     def close(self) -> None:

@@ -1,0 +1,48 @@
+"""Recognizes the pytest processes that have started this one, and so are waiting for it.
+
+This run can't share their resources, as an inner ``fencedlock run`` does. It would set up its own
+fixtures in the database that their tests are using.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import cached_property  # noqa: TID251 - for one thread only
+
+from fencedlock._client.client import Client
+from fencedlock._core.claims import client_id_of
+from fencedlock._core.info import Holder, LockInfo
+from fencedlock._platform.ancestors import ancestors
+from fencedlock._runtime.client_state import all_states
+from fencedlock._runtime.owners import current_owner
+
+
+class Parents:
+    """The parents of this pytest run at one moment."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._host = current_owner().holder.partition("/")[0]
+
+    def include(self, holder: Holder) -> bool:
+        """Return True if the holder is an ancestor, or has called ``pytest.main()`` here."""
+        if holder.acquisition_id.startswith(self._client.id):
+            return False
+        if client_id_of(holder.acquisition_id) in [state.client_id for state in all_states]:
+            return True
+        host, _, rest = holder.holder.partition(" ")[0].partition("/")
+        return host == self._host and rest.partition("/")[0] in self._pids
+
+    def blocking(self, info: LockInfo) -> Holder | None:
+        """Return a parent if the holds of the parents alone keep a waiter from getting the lock."""
+        holders = list(filter(self.include, info.holders))
+        if not holders or sum(abs(holder.permits) for holder in holders) < (info.limit or 0):
+            return None
+        return holders[0]
+
+    @cached_property
+    def _pids(self) -> list[str]:
+        try:
+            return list(map(str, ancestors()))
+        except OSError:
+            return [str(os.getppid())]
