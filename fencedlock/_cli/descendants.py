@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
-from fencedlock._cli.lifeline import Contact, InnerRuns
+from fencedlock._cli.lifeline import Contact, InnerRuns, is_in_our_session
 from fencedlock._platform import liveness
 
 assert sys.platform != "win32"  # The command refuses to start there.
@@ -37,8 +37,8 @@ class ListedJobs:
 
     def are_running(self) -> bool:
         """Return True if a job is left. A job may run for hours, so this rarely scans ``/proc``."""
-        if not any(map(_is_in_our_session, self._known)):
-            self._known = list(filter(_is_in_our_session, _descendants()))
+        if not any(map(is_in_our_session, self._known)):
+            self._known = list(filter(is_in_our_session, _descendants()))
         return bool(self._known)
 
 
@@ -119,12 +119,6 @@ def _descendants() -> Iterator[int]:
         pid = family.pop(0)
         family += children.pop(pid, [])
         yield pid
-
-
-def _is_in_our_session(pid: int) -> bool:
-    with suppress(OSError, LookupError):
-        return liveness.process_status(pid).session == os.getsid(0)
-    return False
 
 
 def _prctl(option: int, value: int) -> bool:

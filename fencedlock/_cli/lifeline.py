@@ -23,8 +23,6 @@ from typing import NamedTuple, TypeAlias
 from fencedlock._platform import liveness
 from fencedlock._platform.ancestors import ancestors
 
-assert sys.platform != "win32"  # The command refuses to start there.
-
 _WELCOME = b"W"
 _STOP = b"S"
 
@@ -63,7 +61,7 @@ class Contact(NamedTuple):
 def is_in_our_session(pid: int) -> bool:
     """Return True if the process exists, and neither it nor this one has become a daemon since."""
     with suppress(OSError):
-        return os.getsid(pid) == os.getsid(0)
+        return sys.platform != "win32" and os.getsid(pid) == os.getsid(0)
     return False
 
 
@@ -98,7 +96,7 @@ class Connection:
     """The inner watchdog's end of a lifeline, without ``/proc``."""
 
     def __init__(self, contact: Contact) -> None:
-        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket = _new_socket()
         self._socket.connect(contact.socket_path)
         if self._socket.recv(1) != _WELCOME:
             raise ConnectionResetError("it is ending")
@@ -145,8 +143,10 @@ class InnerRuns:
             # The path of a socket is limited to about 100 bytes, and TMPDIR may be longer.
             self._folder = tempfile.mkdtemp(prefix="fencedlock-run-", dir="/tmp")
             path = f"{self._folder}/socket"
-            self._listener = socket.create_server(path, family=socket.AF_UNIX)
+            self._listener = _new_socket()
             self._listener.setblocking(False)
+            self._listener.bind(path)
+            self._listener.listen()
             return path
         return ""
 
@@ -183,6 +183,12 @@ class InnerRuns:
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
             self._folder = None
+
+
+def _new_socket() -> socket.socket:
+    if sys.platform == "win32":
+        raise OSError("Windows has no Unix sockets")
+    return socket.socket(socket.AF_UNIX)
 
 
 def _is_open(connection: socket.socket) -> bool:
