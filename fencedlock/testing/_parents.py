@@ -36,9 +36,15 @@ class Parents:
     def blocking(self, info: LockInfo) -> Holder | None:
         """Return a parent if the holds of the parents alone keep a waiter from getting the lock."""
         holders = list(filter(self.include, info.holders))
-        if not holders or sum(abs(holder.permits) for holder in holders) < (info.limit or 0):
+        if not holders:
             return None
-        return holders[0]
+        if info.limit:
+            is_blocked = sum(holder.permits for holder in holders) >= info.limit
+        else:  # readers alone do not block each other
+            is_blocked = any(each.permits for each in holders) or any(
+                each.permits for each in info.waiters
+            )
+        return holders[0] if is_blocked else None
 
     @cached_property
     def _pids(self) -> list[str]:

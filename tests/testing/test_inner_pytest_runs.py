@@ -60,6 +60,33 @@ def test_a_marked_test_fails_and_names_the_parent_that_has_its_resource(
     assert_passes(suite, code)
 
 
+def test_an_inner_test_shares_a_resource_with_its_parent_although_its_request_is_slow(
+    suite: Suite,
+) -> None:
+    code = """
+        import fencedlock
+        from fencedlock.testing import _waiting
+
+        if "test_inner" in sys.argv:
+            acquire = fencedlock.Permit.acquire
+
+            def acquire_after_the_first_check(permit, **options):
+                url = sys.argv[-1].partition("=")[2]
+                with fencedlock.connect(url, namespace="fencedlock-pytest") as client:
+                    while not (options["cancel"].cancelled or any(client.locks("waiting/"))):
+                        time.sleep(0.01)
+                return acquire(permit, **options)
+
+            fencedlock.Permit.acquire = acquire_after_the_first_check
+            _waiting.CONFIRMATIONS = 600
+
+        pytestmark = pytest.mark.fencedlock(shared="db")
+        def test_inner(): pass
+        def test_outer(pytestconfig): assert "1 passed" in run_inner(pytestconfig)
+        """
+    assert_passes(suite, code)
+
+
 ONLY_DATABASE = """
 name = one_of("db", ["shop"], scope="session")
 
