@@ -146,7 +146,7 @@ def test_a_lock_in_another_namespace_is_not_entered(
     ("around", "first", "second", "status"),
     [
         (["x"], "x", "x -n", 75),
-        (["x"], "x", "x -w 0.1 -E 9", 9),
+        (["x"], "x", "x -w 2 -E 9", 9),
         (["x", "y", "x"], "x", "x -n", 75),
         (["x"], "y -- RUN x", "x -n", 75),
         (["x y"], "x", "y -n", 0),
