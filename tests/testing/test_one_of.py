@@ -319,7 +319,8 @@ def test_a_suspended_run_fails_if_another_run_has_its_value(suite: Suite) -> Non
 def test_one_of_works_on_other_servers(
     test: Callable[[Suite], None], kind: str, suite: Suite, server_of: ServerOf
 ) -> None:
-    suite.url = f"{server_of(kind).url}?namespace={suite.folder.name}"
+    # These servers keep the value of a killed worker until its lease ends.
+    suite.url = f"{server_of(kind).url}?namespace={suite.folder.name}&ttl=8"
     test(suite)
 
 
