@@ -9,9 +9,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from sqlalchemy import Column, ForeignKey, Table, create_engine, select, update
+from sqlalchemy import Column, ForeignKey, Table, create_engine, event, select, update
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
+from sqlalchemy.orm.attributes import set_committed_value
 
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken
@@ -38,6 +39,7 @@ class Account(Base):
     __tablename__ = "accounts"
     id: Mapped[int] = mapped_column(primary_key=True)
     balance: Mapped[int]
+    credit: Mapped[int] = mapped_column(default=0, deferred=True)
     invoices: Mapped[list[Invoice]] = relationship(back_populates="account", cascade="all")
     tags: Mapped[list[Tag]] = relationship(secondary=TAGGED)
     notes: Mapped[list[Note]] = relationship(back_populates="account")
@@ -76,9 +78,9 @@ class Shop:
             session.add(Account(id=1, balance=0, invoices=[Invoice(id=1)]))
 
     def change_behind_our_back(self) -> None:
-        """Set the balance and the amount to 10, and add a second invoice."""
+        """Set the balance, the credit and the amount to 10, and add a second invoice."""
         with Session(self.engine) as session, session.begin():
-            session.execute(update(Account).values(balance=10))
+            session.execute(update(Account).values(balance=10, credit=10))
             session.execute(update(Invoice).values(amount=10))
             session.add(Invoice(id=2, account_id=1))
 
@@ -316,3 +318,92 @@ def test_a_row_that_was_deleted_before_the_check_is_not_found(shop: Shop) -> Non
             other.delete(other.get_one(Invoice, invoice.id))
         shop.fence.check(session, shop.token)
         assert session.get(Invoice, 1) is None
+
+
+# --- objects that are expired already
+
+
+@contextmanager
+def expiries() -> Iterator[set[object]]:
+    """Collect the objects that are expired in the block, wholly or in part."""
+    expired: set[object] = set()
+
+    def record(instance: object, _names: object) -> None:
+        expired.add(instance)
+
+    event.listen(Base, "expire", record, propagate=True)
+    try:
+        yield expired
+    finally:
+        event.remove(Base, "expire", record)
+
+
+@pytest.mark.parametrize("expire_on_commit", [True, False])
+def test_a_check_expires_only_the_objects_that_were_used_since_their_expiry(
+    shop: Shop, expire_on_commit: bool
+) -> None:
+    with Session(shop.engine, expire_on_commit=expire_on_commit) as session:
+        invoices = [Invoice(id=number) for number in range(10, 30)]
+        session.add_all(invoices)
+        session.commit()
+        shop.fence.check(session, shop.token)
+        for invoice in invoices[:3]:
+            invoice.amount += 1
+            session.commit()
+            with expiries() as expired:
+                shop.fence.check(session, shop.token)
+            assert expired == (set() if expire_on_commit else {invoice})
+
+
+PARTIAL_LOADS: dict[str, Callable[[Session, Account], object]] = {
+    "partly expired": lambda session, old: (session.refresh(old), session.expire(old, ["id"])),
+    "one column": lambda session, old: session.refresh(old, ["balance"]),
+    "deferred column": lambda session, old: old.credit,
+    "relationship": lambda session, old: old.invoices,
+    # SQLAlchemy still calls the object expired after these two.
+    "given column": lambda session, old: old.__dict__.update(balance=0),
+    "given relationship": lambda session, old: set_committed_value(old, "invoices", []),
+}
+
+
+@pytest.mark.parametrize("load", PARTIAL_LOADS)
+def test_a_check_expires_what_an_expired_object_has_loaded_since(shop: Shop, load: str) -> None:
+    with Session(shop.engine) as session:
+        account = session.get_one(Account, 1)
+        session.commit()
+        PARTIAL_LOADS[load](session, account)
+        shop.change_behind_our_back()
+        shop.fence.check(session, shop.token)
+        assert (account.balance, account.credit, len(account.invoices)) == (10, 10, 2)
+
+
+def test_a_deleted_row_is_not_found_after_each_of_its_attributes_was_expired(shop: Shop) -> None:
+    with Session(shop.engine) as session:
+        invoice = session.get_one(Invoice, 1)
+        session.expire(invoice, ["id", "amount", "account_id"])
+        with Session(shop.engine) as other, other.begin():
+            other.delete(other.get_one(Invoice, 1))
+        shop.fence.check(session, shop.token)
+        assert session.get(Invoice, 1) is None
+
+
+def test_a_second_check_keeps_the_changes_of_expired_objects(shop: Shop) -> None:
+    with Session(shop.engine, autoflush=False) as session:
+        account, invoice = session.get_one(Account, 1), session.get_one(Invoice, 1)
+        shop.fence.check(session, shop.token)
+        invoice.amount = 5
+        added = Invoice(id=3, account=account)  # changes a collection that is not loaded
+        session.add(added)
+        shop.fence.check(session, shop.token)
+        assert added in account.invoices
+        session.commit()
+    assert shop.stored(Invoice.amount) == [5, 0]
+
+
+def test_a_change_of_an_expired_object_before_the_check_is_refused(shop: Shop) -> None:
+    with Session(shop.engine) as session:
+        account = session.get_one(Account, 1)
+        session.commit()
+        account.balance = 5
+        with pytest.raises(ConfigurationError, match="were changed before check"):
+            shop.fence.check(session, shop.token)
