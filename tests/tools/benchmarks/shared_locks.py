@@ -33,6 +33,12 @@ SCENARIOS = [
         THREADS._replace(permits=0),
         families=[*OTHERS, POSTGRESQL._replace(peers=[ADVISORY])],
     ),
+    _scenario(
+        "reader-tasks",
+        "read lock, tasks",
+        TASKS._replace(permits=0),
+        families=[busy_service.ETCD_ALONE],
+    ),
     _scenario("spinners", "semaphore, 2 spinners", THREADS._replace(spinners=2)),
     _scenario(
         "processes",
