@@ -62,17 +62,12 @@ class Worker:
     """A process of ``worker.py``. The programs that it runs use the same checkout."""
 
     def __init__(self, checkout: Path, bytecode: str) -> None:
-        variables = {
-            "PYTHONPATH": str(checkout),
-            "PYTHONPYCACHEPREFIX": bytecode,  # Without a cache, a short program mostly compiles.
-            "PYTHONDONTWRITEBYTECODE": "",
-        }
         self._process = subprocess.Popen(
-            [sys.executable, "-P", Path(__file__).with_name("worker.py")],
+            [sys.executable, "-P", Path(__file__).with_name("worker.py"), bytecode],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env=os.environ | variables,
+            env=os.environ | {"PYTHONPATH": str(checkout)},
         )
         imported = Path(self._read())
         assert imported.parents[1] == checkout, f"the worker has imported {imported}"

@@ -1,13 +1,15 @@
 """The program that runs this checkout's cases with the fencedlock that ``PYTHONPATH`` names.
 
-It prints where that fencedlock is. It then answers each line of JSON with another one. An object
-prepares a row, a list times one of the row's two calls, and ``null`` cleans up.
+Its argument is a folder for the bytecode of child processes. It prints where its fencedlock is, and
+then answers each line of JSON with another one. An object prepares a row, a list times one of the
+row's two calls, and ``null`` cleans up.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import os
 import sys
 from pathlib import Path
 
@@ -38,6 +40,8 @@ def cost_per_call(call: Call, block_seconds: float) -> Cost:
 
 def main() -> None:
     logging.getLogger("fencedlock").setLevel(logging.ERROR)  # The servers persist nothing.
+    # Without a cache, a short program would spend most of its time in the compiler.
+    os.environ.update(PYTHONPYCACHEPREFIX=sys.argv[1], PYTHONDONTWRITEBYTECODE="")
     print(json.dumps(fencedlock.__file__), flush=True)
     orders = map(json.loads, sys.stdin)
     for place in orders:
