@@ -360,9 +360,9 @@ PARTIAL_LOADS: dict[str, Callable[[Session, Account], object]] = {
     "one column": lambda session, old: session.refresh(old, ["balance"]),
     "deferred column": lambda session, old: old.credit,
     "relationship": lambda session, old: old.invoices,
-    # SQLAlchemy still calls the object expired after these two.
-    "given column": lambda session, old: old.__dict__.update(balance=0),
     "given relationship": lambda session, old: set_committed_value(old, "invoices", []),
+    # SQLAlchemy still calls the object expired after this one.
+    "given column": lambda session, old: old.__dict__.update(balance=0),
 }
 
 
