@@ -9,5 +9,6 @@ where to look, and not which is better. A ratio that grows with the input deserv
 One caller does all the work, on local servers. ``busy_service.py`` and ``shared_locks.py`` measure
 contention. The SQL servers are those of the fences' tests, and PostgreSQL does not wait for a disk.
 
-To add a feature, write a function in ``locks.py``, ``fences.py`` or ``programs.py``.
+To add a feature, write a function in ``locks.py``, ``fences.py`` or ``programs.py``. It also runs
+with the other checkout's fencedlock, so it must not import ``tests.support``.
 """

@@ -171,10 +171,15 @@ def mongo_fence(bench: Bench) -> Calls:
 
 @case("S3Fence.put: {} kB", (1, 1000), {"s3": "put_object"})
 def s3_fence(bench: Bench) -> Calls:
-    from fencedlock.fencing.s3 import S3Fence
-    from tests.support.databases import s3_client
+    import boto3
+    from botocore.config import Config
 
-    driver = bench.enter_context(closing(s3_client(bench.database["port"])))
+    from fencedlock.fencing.s3 import S3Fence
+
+    session = boto3.Session("test", "test", region_name="us-east-1")
+    url = f"http://127.0.0.1:{bench.database['port']}"
+    driver = session.client("s3", endpoint_url=url, config=Config(proxies={}))
+    bench.callback(driver.close)
     fence = S3Fence(driver, "shop")
     body = bytes(1000 * bench.size)
     return (
