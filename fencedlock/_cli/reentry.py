@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from fencedlock._cli.outer_runs import OuterRun, digest_of, outer_runs
-from fencedlock._client.client import Client
+from fencedlock._client.client import Client, server_and_namespace_of
 from fencedlock._core.info import Holder
 from fencedlock._core.messages import who
 from fencedlock._token import FencingToken, slot_name
-from fencedlock.errors import ConfigurationError
+from fencedlock.errors import ConfigurationError, LockLostError
 
 _SHOWN_CHARACTERS = 200
 """How much of a name its turn repeats. A name may have the maximum length already."""
@@ -52,6 +52,27 @@ def find_entries(client: Client, names: list[str], request: Request) -> dict[str
     """
     found = {name: _find_entry(client, name, request) for name in names}
     return {name: entry for name, entry in found.items() if entry is not None}
+
+
+def raise_if_outer_run_has_lost(client: Client, names: list[str]) -> None:
+    """Raise LockLostError if a run around this one has lost one of these locks.
+
+    With a new token, the command could write what its predecessors have read under the old one.
+    """
+    for name in names:
+        runs = runs_around(name)
+        was_held = place_of(client) in [run.holdings.place for run in runs]
+        if was_held and _nearest_hold(client, name, runs) is None:
+            raise LockLostError(
+                "the command was not started, because the outer 'fencedlock run' has lost lock "
+                f"{name!r}: start the outer command again",
+                lock=name,
+            )
+
+
+def place_of(client: Client) -> str:
+    """Return the digest of a client's server and namespace."""
+    return digest_of(server_and_namespace_of(client))
 
 
 def runs_around(name: str) -> list[OuterRun]:

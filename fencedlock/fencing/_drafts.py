@@ -34,7 +34,7 @@ class Draft:
         """Store the data on the disk, with the permissions that the target has now."""
         if not isinstance(data, bytes | bytearray):
             raise TypeError(
-                f"the data of a file must be bytes, not {type(data).__name__}: encode it"
+                f"the data of a file must be bytes, not {type(data).__name__}: pass or return bytes"
             )
         self._file.write(data)
         self._file.flush()

@@ -68,7 +68,8 @@ class FileTokens:
         """Raise unless the database is new or knows the token's lock. Each lock has its own row."""
         locks = [lock for (lock,) in self._db.execute("SELECT lock_name FROM fences")]
         if locks and token.lock not in locks:
-            raise other_lock(token, str(self._target), locks[0])
+            remedy = f"delete {str(self._name)!r}"
+            raise other_lock(token, str(self._target), locks[0], remedy)
 
     @contextmanager
     def _as_os_errors(self) -> Iterator[None]:

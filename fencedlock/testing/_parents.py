@@ -14,7 +14,7 @@ from fencedlock._core.claims import client_id_of
 from fencedlock._core.info import Holder, LockInfo
 from fencedlock._platform.ancestors import ancestors
 from fencedlock._runtime.client_state import all_states
-from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.owners import local_pid_of
 
 
 class Parents:
@@ -22,7 +22,6 @@ class Parents:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._host = current_owner().holder.partition("/")[0]
 
     def include(self, holder: Holder) -> bool:
         """Return True if the holder is an ancestor, or has called ``pytest.main()`` here."""
@@ -30,8 +29,7 @@ class Parents:
             return False
         if client_id_of(holder.acquisition_id) in [state.client_id for state in all_states]:
             return True
-        host, _, rest = holder.holder.partition(" ")[0].partition("/")
-        return host == self._host and rest.partition("/")[0] in self._pids
+        return local_pid_of(holder.holder) in self._pids
 
     def blocking(self, info: LockInfo) -> Holder | None:
         """Return a parent if the holds of the parents alone keep a waiter from getting the lock."""
@@ -47,8 +45,8 @@ class Parents:
         return holders[0] if is_blocked else None
 
     @cached_property
-    def _pids(self) -> list[str]:
+    def _pids(self) -> list[int]:
         try:
-            return list(map(str, ancestors()))
+            return ancestors()
         except OSError:
-            return [str(os.getppid())]
+            return [os.getppid()]

@@ -213,14 +213,33 @@ def test_a_copied_environment_gives_no_entry(run: str, shell: Shell) -> None:
     assert lines_of(shell(f"mkfifo gate; {outer} | {{ {copier}; }}")) == ["75"]
 
 
-def test_an_inner_run_does_not_enter_a_lock_that_the_outer_run_has_lost(
-    shell: Shell, client: fencedlock.Client
+@pytest.mark.parametrize("run", [f"{RUN} x", f"{RUN} x --permits 2"], ids=["lock", "permit"])
+def test_an_inner_run_does_not_take_anew_a_lock_that_the_outer_run_has_lost(
+    run: str, shell: Shell, client: fencedlock.Client
 ) -> None:
-    outer = shell(under(f"{RUN} x --ttl 600", f"echo; read line; {RUN} x -n -- true; echo $?"))
+    """Its new token would get what was read under the old one past a fence."""
+    outer = shell(under(f"{run} --ttl 600", f"echo; read line; {run} -- echo started; echo $?"))
     outer.stdout.readline()
     client.force_release("x")
-    with fencedlock.Lock("x", client=client):
-        assert outer.communicate("\n")[0] == "75\n"
+    assert outer.communicate("\n")[0] == "74\n"
+
+
+def test_a_run_that_waits_for_its_ancestor_says_so(shell: Shell) -> None:
+    inner = f"env -u FENCEDLOCK_HELD {RUN} x -- true"
+    outer = shell(under(f"{RUN} x", f"{inner} 2>&1"))
+    assert any("that process has started this one" in line for line in outer.stdout)
+
+
+def test_a_loss_that_only_the_release_reveals_gets_no_advice_for_python(
+    shell: Shell, client: fencedlock.Client
+) -> None:
+    outer = shell(under(f"{RUN} x --ttl 600", "echo; read line") + " 2>&1")
+    outer.stdout.readline()
+    client.force_release("x")
+    output = outer.communicate("\n")[0]
+    assert outer.returncode == 74
+    assert "lock 'x' was lost while the command ran" in output
+    assert "raise_on_release_error" not in output
 
 
 def test_an_inner_run_does_not_start_if_the_lock_is_lost_while_it_waits_for_its_turn(
