@@ -11,7 +11,7 @@ import fencedlock
 from tests.backends.redis.redis_helpers import master_of_slot
 from tests.support.forks import fork_in_python
 from tests.support.servers import REDIS_KINDS, RedisServer, wait_for, wait_for_replicas
-from tests.support.waiting import eventually, reaches
+from tests.support.waiting import eventually, reaches, wait_for_heartbeat
 
 PAUSED = "has restarted and may have forgotten held locks"
 
@@ -146,13 +146,15 @@ def test_other_events_cause_no_pause(event, kind, own_server, proxy, connect, ca
     assert PAUSED not in caplog.text
 
 
-def test_a_spare_connection_does_not_hide_a_restart(own_server, connect):
+def test_a_spare_connection_does_not_hide_a_restart(own_server, connect, monkeypatch):
     server = own_server()
     client = connect(server.url, ttl=600)
+    # No background request may use the spare connection, or return another one after it.
+    monkeypatch.setattr(client._state.backend, "_survey", lambda: None)
     held = fencedlock.RLock("x", client=client)
     held.acquire()
     pool = client._state.backend.connections
-    eventually(lambda: client._state.backend.check_settings(60) == [])
+    wait_for_heartbeat(client)
     spare = pool._open(pool._known, time.monotonic() + 10**9)
     pool._add_idle(spare)
     eventually(lambda: pool._idle == [spare])  # The older connection is trimmed.

@@ -1,8 +1,6 @@
 """Measures how long ``locks()`` takes for many held locks, on a server that is 1 ms away.
 
 Usage: python -m tests.tools.benchmarks.listing [--against CHECKOUT] [SERVER ...]
-
-A cluster names its own addresses, so it is measured without the delay.
 """
 
 from __future__ import annotations
@@ -17,6 +15,7 @@ from pathlib import Path
 
 import fencedlock
 from tests.support.programs import ROOT
+from tests.support.waiting import eventually
 from tests.tools.benchmarks.link import delayed
 from tests.tools.benchmarks.servers import new_postgresql, new_server
 from tests.tools.benchmarks.tables import Table, ratio
@@ -42,18 +41,35 @@ def seconds_to_list(checkout, url, count):
     return float(subprocess.check_output(command, cwd=checkout))
 
 
+def announce(nodes, distant):
+    """Make the nodes of a cluster name their distant ports."""
+    for node in nodes:
+        with node.node_client() as raw:
+            raw.config_set("cluster-announce-port", distant[node.port])
+    for node in nodes:
+        with node.node_client() as raw:
+            eventually(lambda: all(f":{port}@" in named_by(raw) for port in distant.values()))
+
+
+def named_by(raw):
+    return str(raw.execute_command("CLUSTER", "NODES"))
+
+
 def measure(family, count, holders, checkouts, rounds):
     """Return the times of each checkout."""
     with ExitStack() as stack:
         start = new_postgresql(with_pooler=False) if family == "postgresql" else new_server(family)
-        url = stack.enter_context(start).url
+        server = stack.enter_context(start)
+        url = server.url
         clients = [stack.enter_context(fencedlock.connect(url, ttl=20)) for _ in range(holders)]
         for number in range(count):
             lock = fencedlock.Lock(str(number), client=clients[number % holders])
             stack.enter_context(lock.within(60))
-        if family != "cluster":
-            ports = iter(stack.enter_context(delayed(list(map(int, _PORT.findall(url))), 0.001)))
-            url = _PORT.sub(lambda _: str(next(ports)), url)
+        nodes = server.nodes if family == "cluster" else []
+        ports = [node.port for node in nodes] or list(map(int, _PORT.findall(url)))
+        distant = dict(zip(ports, stack.enter_context(delayed(ports, 0.001)), strict=True))
+        announce(nodes, distant)
+        url = _PORT.sub(lambda port: str(distant[int(port[0])]), url)
         turns = [[seconds_to_list(each, url, count) for each in checkouts] for _ in range(rounds)]
     return list(zip(*turns, strict=True))
 
