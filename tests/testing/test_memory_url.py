@@ -63,7 +63,7 @@ def test_the_lock_of_an_ended_thread_is_lost_and_is_free_after_the_lock_delay(
 def test_a_store_forgets_idle_names_and_nothing_else(
     connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "MAX_NAMES", 50, raising=False)
+    monkeypatch.setattr(store, "MAX_NAMES", 50)
     client = connect("memory://", namespace=name)
     client.raise_floor(fencedlock.FencingToken("raised", 2**52))
     idle, held, broken = (

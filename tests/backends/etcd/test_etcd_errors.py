@@ -89,7 +89,7 @@ def test_a_member_that_keeps_failing_is_left(
     connections: Connections,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(connections_module, "MAX_HAND_OVER_PAUSES", 3, raising=False)
+    monkeypatch.setattr(connections_module, "MAX_HAND_OVER_PAUSES", 3)
     wire.errors = itertools.repeat((grpc.StatusCode[code], details))
     assert connections.call(TXN, TXN.request(), 60).succeeded
     with (
