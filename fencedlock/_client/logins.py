@@ -16,8 +16,8 @@ from dataclasses import replace
 from multiprocessing.context import get_spawning_popen
 from typing import Any, NamedTuple
 
-from fencedlock._backends.urls import Address, parsed
 from fencedlock._client.settings import SETTINGS, URL_VARIABLE
+from fencedlock._transport.urls import Address, parsed
 from fencedlock.errors import ConfigurationError
 
 NEEDS_PASSWORD = "needs_password"  # noqa: S105

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from typing import Any, NoReturn
 
-from fencedlock._backends.urls import without_password
 from fencedlock._core.backend import Backend
 from fencedlock._core.capabilities import Capabilities, Feature
+from fencedlock._transport.urls import without_password
 from fencedlock.errors import ConfigurationError
 
 

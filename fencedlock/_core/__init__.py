@@ -1,4 +1,1 @@
-"""The rules of a lock: responses, leases, claims and holds, without I/O.
-
-Only ``passwords.py`` starts a thread or reads the clock.
-"""
+"""The rules of a lock: responses, leases, claims and holds, without I/O or threads."""

@@ -4,13 +4,6 @@ from __future__ import annotations
 
 from enum import IntEnum, auto
 
-TRUSTED_FRACTION = 0.999
-"""The fraction of a lease that a client relies on.
-
-The client's clock may run slower than the server's. NTP allows each clock to drift by up to 0.05 %,
-which is 15 ms in a lease of 30 s.
-"""
-
 NOT_OURS_REASON = "the server no longer lists this process as its holder"
 EXPIRED_REASON = "its lease expired before it could be renewed"
 STEP_DOWN_REASON = "its lease could not be renewed and is about to expire"

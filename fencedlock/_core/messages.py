@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-import sys
 import time
-from collections.abc import Iterable
 
 from fencedlock._core.claims import KEPT, LOST
 from fencedlock._core.info import DETACHED, Holder, LockInfo
@@ -16,13 +14,6 @@ THREAD_NAME_MARK = "@"
 
 _HOLDER = re.compile(r"([^/ ]+)/([0-9]+)(?:/([0-9]+)(?:/([^ ]*))?)?(?: (.+))?")
 """Matches ``Owner.holder``: the host, the process, and perhaps a thread, a name and a label."""
-
-
-def for_several_processes() -> str:
-    """Return the simplest kind of server that the processes of this host can share."""
-    if sys.platform == "win32":
-        return "a Redis or etcd server"
-    return "embedded://, which starts a local server for the processes of this host"
 
 
 def who(holder: str) -> str:
@@ -85,11 +76,3 @@ def blocked_by(info: LockInfo) -> str:
 def counted(count: int, noun: str) -> str:
     """Return the count with the noun in the singular or the plural."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
-
-
-def numbered(failures: Iterable[object]) -> str:
-    """Join the failures of several servers. They get numbers, because they contain semicolons."""
-    texts = [str(failure).rstrip(".") for failure in failures]
-    if len(texts) == 1:
-        return texts[0]
-    return "; ".join([f"({number}) {text}" for number, text in enumerate(texts, 1)])

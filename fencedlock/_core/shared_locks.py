@@ -13,8 +13,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fencedlock._core.failures import kind_conflict
 from fencedlock._core.info import Holder, LockInfo, Waiter, grant_of
+from fencedlock._transport.failures import kind_conflict
 from fencedlock.errors import ConfigurationError
 
 READ = 0

@@ -12,21 +12,13 @@ from datetime import timedelta
 from urllib.parse import quote
 
 from fencedlock._token import excerpt, plain_str, split_slot
+from fencedlock._transport.urls import QUOTES
 from fencedlock.errors import ConfigurationError
 
 MAX_NAME_BYTES = 4096
 """The limit of a lock's name, of a namespace and of a label, in UTF-8."""
 
-MAX_URL_CHARACTERS = 65_536
-"""The limit of a URL and of a password. It has room for access tokens and certificates."""
-
-MAX_HOSTS = 1000
-"""The most servers that a client can list, or that must confirm a grant."""
-
 _NEVER_IN_NAMESPACES = re.compile(r"[%{}\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-
-QUOTES = tuple("\"'`\u2018\u2019\u201c\u201d")
-"""What an env file, or text that is pasted from a document, can leave around a value."""
 
 
 def checked_name(name: str) -> str:

@@ -7,6 +7,13 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+TRUSTED_FRACTION = 0.999
+"""The fraction of a lease that a client relies on.
+
+The client's clock may run slower than the server's. NTP allows each clock to drift by up to 0.05 %,
+which is 15 ms in a lease of 30 s.
+"""
+
 
 def _choose_clock() -> Callable[[], float]:
     if sys.platform != "win32" and hasattr(time, "clock_gettime"):

@@ -8,10 +8,8 @@ from __future__ import annotations
 import math
 
 from fencedlock._core.claims import Hold
-from fencedlock._core.failures import add_context, record_deadline
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import Renewed
-from fencedlock._core.retries import pause_seconds
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.waits import sleep
 from fencedlock._runtime.client_state import ClientState
@@ -23,6 +21,8 @@ from fencedlock._runtime.loss import (
     renewal_succeeded,
     report_not_renewed,
 )
+from fencedlock._transport.failures import add_context, record_deadline
+from fencedlock._transport.retries import pause_seconds
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,

@@ -26,11 +26,11 @@ from typing import NamedTuple, TypeAlias
 from fencedlock._core.backend import Backend
 from fencedlock._core.capabilities import BATCH_TOKENS, Feature
 from fencedlock._core.claims import Claim, Hold
-from fencedlock._core.failures import add_context, backdate, began_at
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import ClaimResponse, Grant, Waiting
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._transport.failures import add_context, backdate, began_at
 from fencedlock.errors import BackendUnavailableError
 
 CHECK_SECONDS = 1.0

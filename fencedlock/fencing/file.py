@@ -21,8 +21,8 @@ from fencedlock._platform.mounts import network_type_of
 from fencedlock._token import FencingToken
 from fencedlock.errors import ConfigurationError
 from fencedlock.fencing._checks import require_token
-from fencedlock.fencing._drafts import Draft, create_database, status_of, sync_folder
-from fencedlock.fencing._file_tokens import FileTokens
+from fencedlock.fencing._file.drafts import Draft, create_database, status_of, sync_folder
+from fencedlock.fencing._file.tokens import FileTokens
 
 __all__ = ["FileFence"]
 

@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 import fencedlock
 from fencedlock import BackendError, ConfigurationError, FencedLockError
 from fencedlock._backends.etcd.keys import locks_prefix
-from fencedlock._backends.etcd.rpc import methods as calls
-from fencedlock._backends.etcd.rpc.messages import messages
+from fencedlock._backends.etcd.transport import methods as calls
+from fencedlock._backends.etcd.transport.messages import messages
 from fencedlock._backends.postgresql.keys import key_of
 from fencedlock._core.validation import MAX_NAME_BYTES
 from tests.support.etcd_servers import EtcdServer

@@ -19,8 +19,8 @@ from fencedlock import FencedLockError, FencingToken, errors
 from tests.docs.test_reference import MODULES, PACKAGE
 
 CAUGHT_INSIDE = {
-    "fencedlock._backends.postgresql.errors.StatementError(Exception)",
-    "fencedlock._backends.redis.pipe.GarbledError(ValueError)",
+    "fencedlock._backends.postgresql.transport.errors.StatementError(Exception)",
+    "fencedlock._backends.redis.transport.pipe.GarbledError(ValueError)",
     "fencedlock._cli.run._Signalled(BaseException)",
     "fencedlock.fencing.http._RefusedError(Exception)",
     "fencedlock.testing._held.NotHeld(pytest.fail.Exception)",  # pytest catches it

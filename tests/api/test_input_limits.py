@@ -13,10 +13,10 @@ import redis
 
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken
-from fencedlock._backends.urls import parsed
 from fencedlock._cli.main import main
 from fencedlock._cli.process_list import _URL_WITH_SECRET
 from fencedlock._decorators.names import template
+from fencedlock._transport.urls import parsed
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 

@@ -20,14 +20,14 @@ from hypothesis import strategies as st
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._backends.urls import Address, Host, parsed
 from fencedlock._client import logins
 from fencedlock._client.client import config_of
+from fencedlock._transport.urls import Address, Host, parsed
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.api.test_pickle_compatibility import locks
-from tests.backends.test_password_rotation import SECRET, Login, login, on
 from tests.support.fixture_types import Connect
 from tests.support.waiting import collect_garbage
+from tests.transport.test_password_rotation import SECRET, Login, login, on
 
 __all__ = ["login"]
 

@@ -15,11 +15,11 @@ import redis
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._backends.redis import handshakes
 from fencedlock._backends.redis.cluster.topology import Topology
-from fencedlock._backends.redis.connections import Connections
-from fencedlock._backends.redis.sentinels import Sentinels
-from fencedlock._backends.redis.wire import Wire
+from fencedlock._backends.redis.transport import handshakes
+from fencedlock._backends.redis.transport.connections import Connections
+from fencedlock._backends.redis.transport.sentinels import Sentinels
+from fencedlock._backends.redis.transport.wire import Wire
 from tests.support.fixture_types import Connect, NewProxy
 from tests.support.proxy import HOLD
 from tests.support.servers import RedisServer

@@ -6,7 +6,7 @@ import pytest
 
 from fencedlock import BackendUnavailableError
 from fencedlock._backends import thread_calls
-from fencedlock._core.failures import record_deadline, timed_out, was_sent
+from fencedlock._transport.failures import record_deadline, timed_out, was_sent
 
 ASKED_AT = 100
 TIMEOUT_SECONDS = 5

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import pytest
 
 import fencedlock
-from fencedlock._backends.etcd.rpc.messages import messages
-from fencedlock._backends.etcd.rpc.methods import PUT, STATUS
+from fencedlock._backends.etcd.transport.messages import messages
+from fencedlock._backends.etcd.transport.methods import PUT, STATUS
 from fencedlock._backends.postgresql.schema import GRANTS
 from fencedlock._cli.main import main
 from tests.backends.redis.redis_helpers import nodes_of, user, without

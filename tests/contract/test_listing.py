@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 import fencedlock
-from fencedlock._backends.etcd.rpc.attempts import Attempt
-from fencedlock._backends.etcd.rpc.methods import TXN
+from fencedlock._backends.etcd.transport.attempts import Attempt
+from fencedlock._backends.etcd.transport.methods import TXN
 from fencedlock._core.backend import MAX_INSPECTED
 from fencedlock._core.capabilities import Feature
 from tests.support.waiting import eventually

@@ -45,7 +45,7 @@ import redis
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._backends.redis import sentinels
+from fencedlock._backends.redis.transport import sentinels
 from fencedlock._platform.threads import Worker
 from fencedlock.compat import redis_py
 

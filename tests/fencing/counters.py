@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from fencedlock import FencingToken, connect
-from fencedlock._backends.etcd.rpc.messages import messages, put
-from fencedlock._backends.etcd.rpc.methods import RANGE, TXN
+from fencedlock._backends.etcd.transport.messages import messages, put
+from fencedlock._backends.etcd.transport.methods import RANGE, TXN
 from fencedlock.fencing.etcd import EtcdFence
 from tests.fencing.stores import STORES, Database
 from tests.support.databases import s3_client

@@ -175,7 +175,7 @@ def test_the_data_and_the_rename_are_flushed_in_this_order(
     def record(descriptor: int) -> None:
         flushed.append((os.fstat(descriptor).st_ino, path.read_bytes()))
 
-    monkeypatch.setattr("fencedlock.fencing._drafts._sync", record)
+    monkeypatch.setattr("fencedlock.fencing._file.drafts._sync", record)
     FileFence(path).put(OLD, b"new")
     assert flushed == [(path.stat().st_ino, b"start"), (path.parent.stat().st_ino, b"new")]
 

@@ -17,8 +17,8 @@ import pytest
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing._drivers.base import Ending, Pause
+from fencedlock.fencing._drivers.runner import StepRunner
 from fencedlock.fencing._pruning import PAGE_ROWS
-from fencedlock.fencing._runner import StepRunner
 from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.fencing.sqlite import SQLiteFence
 from tests.fencing.stores import ADD, STORES, Store, stores_of
@@ -292,7 +292,7 @@ def test_sqlite_is_left_unlocked_between_batches(
 
 KILLED = """
 import os, signal
-from fencedlock.fencing._runner import StepRunner
+from fencedlock.fencing._drivers.runner import StepRunner
 from tests.fencing.stores import STORES
 
 perform = StepRunner._perform

@@ -26,7 +26,7 @@ import fencedlock
 from fencedlock import errors
 from fencedlock._backends.etcd.keys import FloorHistory, FloorStep
 from fencedlock._backends.redis.cluster import redirects
-from fencedlock._backends.redis.wire import BoundedSocket
+from fencedlock._backends.redis.transport.wire import BoundedSocket
 from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler

@@ -150,8 +150,8 @@ def test_the_second_attempt_does_not_use_another_silent_connection(
     name: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("fencedlock._backends.redis.connections.IDLE_SECONDS", 600)
-    monkeypatch.setattr("fencedlock._backends.redis.connections.STALE_SECONDS", 600)
+    monkeypatch.setattr("fencedlock._backends.redis.transport.connections.IDLE_SECONDS", 600)
+    monkeypatch.setattr("fencedlock._backends.redis.transport.connections.STALE_SECONDS", 600)
     wire = proxy(server)
     holder = connect(wire.url, ttl=600, outage_timeout=3)
     connections = holder._state.backend.connections  # type: ignore[attr-defined]

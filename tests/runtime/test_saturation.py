@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._backends.redis.wire import BoundedSocket
+from fencedlock._backends.redis.transport.wire import BoundedSocket
 from fencedlock._platform import liveness
 from fencedlock._platform.interrupts import make_mutex
 from fencedlock._runtime import takeover

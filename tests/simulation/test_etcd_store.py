@@ -15,8 +15,8 @@ from tests.support.generated_inputs import examples
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-from fencedlock._backends.etcd.rpc import methods as calls
-from fencedlock._backends.etcd.rpc.messages import OLDEST_FIRST, messages
+from fencedlock._backends.etcd.transport import methods as calls
+from fencedlock._backends.etcd.transport.messages import OLDEST_FIRST, messages
 from fencedlock.errors import BackendError
 from tests.support.etcd_servers import any_etcd
 from tests.tools.simulation.etcd_store import EtcdStore, RefusedError

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from fencedlock._backends.etcd.rpc.grpc_process import GRPC_THREADS
+from fencedlock._backends.etcd.transport.grpc_process import GRPC_THREADS
 from fencedlock._platform.clock import now_seconds
 
 libc = ctypes.PyDLL("ucrtbase" if sys.platform == "win32" else None, use_errno=True)

@@ -35,7 +35,7 @@ _PACKAGES = (
     "queue",
 )
 
-_OPENERS = ("redis.connection", "fencedlock._backends.redis.connector")
+_OPENERS = ("redis.connection", "fencedlock._backends.redis.transport.connector")
 """The modules through whose local variables a new socket passes."""
 
 _TRACES_ARE_INCOMPLETE = sys.version_info >= (3, 12)

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 
 from fencedlock._backends.embedded import guardian
-from fencedlock._backends.redis.clients import RedisClient
-from fencedlock._backends.redis.redis_py import socket_of
+from fencedlock._backends.redis.transport.clients import RedisClient
+from fencedlock._backends.redis.transport.redis_py import socket_of
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import make_mutex, raise_if_handlers
 from fencedlock._platform.sockets import make_poll, poll_within

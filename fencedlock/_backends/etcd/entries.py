@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from fencedlock._backends.etcd.keys import FloorHistory, LockKeys
-from fencedlock._backends.etcd.rpc.message_types import KeyValue, ResponseHeader
+from fencedlock._backends.etcd.transport.message_types import KeyValue, ResponseHeader
 from fencedlock._core.info import Holder, LockInfo, Waiter
 from fencedlock._core.shared_locks import (
     LONG_HOLD_SECONDS,

@@ -15,12 +15,12 @@ from __future__ import annotations
 import math
 
 from fencedlock._backends.etcd.entries import Entry, Expiry, Queue
-from fencedlock._backends.etcd.rpc.connections import Connections
-from fencedlock._backends.etcd.rpc.member_clock import ClockReading
-from fencedlock._backends.etcd.rpc.messages import messages
-from fencedlock._backends.etcd.rpc.methods import LEASE_REVOKE, RANGE
-from fencedlock._core.failures import has_reason
+from fencedlock._backends.etcd.transport.connections import Connections
+from fencedlock._backends.etcd.transport.member_clock import ClockReading
+from fencedlock._backends.etcd.transport.messages import messages
+from fencedlock._backends.etcd.transport.methods import LEASE_REVOKE, RANGE
 from fencedlock._platform.clock import now_seconds
+from fencedlock._transport.failures import has_reason
 from fencedlock.errors import BackendError, BackendMisconfiguredError
 
 READING_SECONDS = 10.0

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from fencedlock._backends.etcd.entries import Entry, EntryValue, Queue
 from fencedlock._backends.etcd.keys import LockKeys
-from fencedlock._backends.etcd.rpc.message_types import Compare
-from fencedlock._backends.etcd.rpc.messages import created_at, unmodified_since
+from fencedlock._backends.etcd.transport.message_types import Compare
+from fencedlock._backends.etcd.transport.messages import created_at, unmodified_since
 from fencedlock._core.shared_locks import READ, WRITE, Allocation, free_slots
 
 

@@ -11,10 +11,10 @@ from queue import SimpleQueue
 
 from fencedlock._backends.etcd.entries import Entry
 from fencedlock._backends.etcd.keys import after
-from fencedlock._backends.etcd.rpc.connections import Connections
-from fencedlock._backends.etcd.rpc.message_types import Message, Operation, WatchResponse
-from fencedlock._backends.etcd.rpc.messages import NO_DELETE, messages, put
-from fencedlock._backends.etcd.rpc.methods import WATCH
+from fencedlock._backends.etcd.transport.connections import Connections
+from fencedlock._backends.etcd.transport.message_types import Message, Operation, WatchResponse
+from fencedlock._backends.etcd.transport.messages import NO_DELETE, messages, put
+from fencedlock._backends.etcd.transport.methods import WATCH
 from fencedlock._core.backend import Listener
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import Event, raise_if_handlers

@@ -18,15 +18,15 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.leases import Lease
 from fencedlock._backends.etcd.lock import lock_of
-from fencedlock._backends.etcd.rpc.message_types import TxnResponse
-from fencedlock._backends.etcd.rpc.messages import MAX_OPERATIONS, messages
-from fencedlock._backends.etcd.rpc.methods import RANGE, TXN
-from fencedlock._backends.etcd.rpc.mutexes import call_under
 from fencedlock._backends.etcd.session import EtcdSession
+from fencedlock._backends.etcd.transport.message_types import TxnResponse
+from fencedlock._backends.etcd.transport.messages import MAX_OPERATIONS, messages
+from fencedlock._backends.etcd.transport.methods import RANGE, TXN
+from fencedlock._backends.etcd.transport.mutexes import call_under
 from fencedlock._core.claims import Hold, HoldUpdate
-from fencedlock._core.failures import has_reason
 from fencedlock._core.responses import NotOurs, Renewed, RenewResponse
 from fencedlock._platform.clock import now_seconds
+from fencedlock._transport.failures import has_reason
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 _FEW_HOLDS = 2

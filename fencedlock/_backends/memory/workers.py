@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fencedlock._core.messages import for_several_processes
 from fencedlock._platform.workers import is_worker, runs_django_tests
+from fencedlock._transport.phrases import for_several_processes
 from fencedlock.errors import ConfigurationError
 
 

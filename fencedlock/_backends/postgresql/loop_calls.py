@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from fencedlock._backends.postgresql.group_commit import head_of
 from fencedlock._backends.postgresql.lock import PostgreSQLLock, Prepared
-from fencedlock._backends.postgresql.pool import Loan, Pool
+from fencedlock._backends.postgresql.transport.pool import Loan, Pool
 from fencedlock._backends.thread_calls import Call, ThreadCalls
 from fencedlock._core.backend import Backend
 from fencedlock._core.claims import Claim, Hold

@@ -18,7 +18,7 @@ The record is a row of the table ``waiters`` that belongs to no lock, so this ne
 
 from __future__ import annotations
 
-from fencedlock._backends.postgresql.schema import OWN_PATH
+from fencedlock._backends.postgresql.transport.requests import OWN_PATH
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.log import logger
 

@@ -15,13 +15,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from fencedlock._backends.postgresql.requests import Reply, Statements
 from fencedlock._backends.postgresql.server import BLOCKED, CHUNK, Server
+from fencedlock._backends.postgresql.transport.requests import Reply, Statements
 from fencedlock._core.claims import Hold
-from fencedlock._core.failures import has_reason
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.log import logger
 from fencedlock._platform.threads import Worker, run_in_background
+from fencedlock._transport.failures import has_reason
 
 GRANT_SECONDS = 1.0
 """How long a release waits for a grant that confirms it, unless its lease is short."""

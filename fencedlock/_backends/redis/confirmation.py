@@ -11,7 +11,8 @@ from enum import Enum, auto
 
 from fencedlock._backends.redis.replicas import Replicas
 from fencedlock._backends.redis.runs import GRANTS, WITHHELD, Run
-from fencedlock._backends.redis.wire import LineReply, Wire
+from fencedlock._backends.redis.transport.connections import MIN_WAIT_SECONDS
+from fencedlock._backends.redis.transport.wire import LineReply, Wire
 from fencedlock._platform.clock import now_seconds
 
 WAIT_FRACTION = 0.25
@@ -50,19 +51,25 @@ class Promise(Enum):
     TIMELY_RENEWAL = auto()
     """Like ``LEASE``, but it does not wait if that would delay other renewals too much."""
 
+    def ask(
+        self, wire: Wire, packed: bytes, count: int, timeout_seconds: float, left_seconds: float
+    ) -> tuple[list[LineReply], bool]:
+        """Send ``count`` calls. Return their replies, and False if the ``WAIT`` was in vain."""
+        # The WAIT must end well within the time that is left.
+        usable_seconds = max(left_seconds - TICK_SECONDS, MIN_WAIT_SECONDS)
+        return _ask_confirmed(wire, packed, count, self, min(timeout_seconds, 2 * usable_seconds))
 
-def is_worth_repeating(reply: object, until: float, timeout_seconds: float) -> bool:
-    """Return True if an unconfirmed request should be sent again before the time ``until``."""
-    needed_seconds = 1.5 * (WAIT_FRACTION * timeout_seconds + TICK_SECONDS)
-    is_promise = isinstance(reply, bytes) and reply.startswith((WITHHELD, *_PROMISES))
-    return is_promise and now_seconds() + needed_seconds < until
+    def is_worth_repeating(self, reply: object, until: float, timeout_seconds: float) -> bool:
+        """Return True if an unconfirmed request should be sent again before the time ``until``."""
+        needed_seconds = 1.5 * (WAIT_FRACTION * timeout_seconds + TICK_SECONDS)
+        is_promise = isinstance(reply, bytes) and reply.startswith((WITHHELD, *_PROMISES))
+        return is_promise and now_seconds() + needed_seconds < until
 
 
-def ask_confirmed(
+def _ask_confirmed(
     wire: Wire, packed: bytes, count: int, promise: Promise, timeout_seconds: float
 ) -> tuple[list[LineReply], bool]:
-    """Send ``count`` calls. Return their replies, and False if the replicas were asked in vain."""
-    run = wire.run
+    run: Run = wire.run
     replicas = run.replicas
     if not (replicas.needed and _must_wait(promise, replicas, timeout_seconds)):
         lines = wire.ask_lines(packed, count)

@@ -10,31 +10,21 @@ import math
 import secrets
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeAlias
 
 from fencedlock._backends.redis.info import Info
 from fencedlock._backends.redis.replicas import Replicas
 from fencedlock._backends.redis.runs import Run
-from fencedlock._backends.redis.scripts import (
-    Script,
-    bulks,
-    pack,
-    scan_pattern,
-    scripts_of,
-    whole_ms,
-    with_text,
-)
+from fencedlock._backends.redis.scripts import Script, scan_pattern, scripts_of, whole_ms
+from fencedlock._backends.redis.transport.commands import bulks, pack, with_text
+from fencedlock._backends.redis.transport.conditions import Ask
 from fencedlock._core.backend import BackendSettings
-from fencedlock._core.failures import as_final
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.log import logger
+from fencedlock._transport.failures import as_final
 from fencedlock.errors import BackendMisconfiguredError
 
 SURVEY_SECONDS = 5.0
 """The interval of the surveys in the background."""
-
-Ask: TypeAlias = Callable[[bytes], Any]
-"""Sends a packed command. Returns its reply, or None if the command is forbidden or unknown."""
 
 
 def knows_wait(ask: Ask) -> bool:

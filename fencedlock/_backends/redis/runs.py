@@ -46,6 +46,16 @@ class Run:
             return True
         return self.paused_until > 0 and now_seconds() < self.paused_until
 
+    @property
+    def holds_up_requests(self) -> bool:
+        """True if requests probably wait for a replica that does not confirm."""
+        return self.replicas.are_short
+
+    @property
+    def may_be_deposed(self) -> bool:
+        """True if the replicas have failed to confirm for so long that one may be the master."""
+        return self.replicas.is_recount_due
+
     def screen(self, reply: bytes | Exception, *, is_confirmed: bool) -> bytes | Exception:
         """Return the reply of acquire.lua, or what replaces it if it does not count."""
         if not (isinstance(reply, bytes) and reply.startswith(VERDICTS)):

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from fencedlock._backends.redis.pipe import Pipe, Request
-from fencedlock._backends.redis.wire import LineReply, Wire
+from fencedlock._backends.redis.replicas import Replicas
+from fencedlock._backends.redis.transport.pipe import Pipe, Request
+from fencedlock._backends.redis.transport.wire import LineReply, Wire
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import FencedLockError
 
@@ -58,7 +59,7 @@ class SharedWait:
         wire = None if isinstance(reply, FencedLockError) else self._request.wire
         is_confirmed = may_go_on = False
         if wire is not None and wire in [write.wire for write in writes]:
-            replicas = wire.run.replicas
+            replicas: Replicas = wire.run.replicas
             confirmed = int(reply[1:]) if isinstance(reply, bytes) else 0
             is_confirmed = replicas.suffice(confirmed, self._request.asked_at)
             may_go_on = not (is_confirmed or replicas.is_recount_due)

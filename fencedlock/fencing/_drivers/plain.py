@@ -8,7 +8,7 @@ from typing import Any
 
 from fencedlock.fencing._checks import holds_with
 from fencedlock.fencing._drivers.base import Driver
-from fencedlock.fencing._guards import Guard, OpenCheck
+from fencedlock.fencing._drivers.guards import Guard, OpenCheck
 
 
 class ConfirmingDriver(Driver):

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from fencedlock._backends.etcd.rpc.attempts import Attempt
-from fencedlock._backends.etcd.rpc.channels import Channel
-from fencedlock._backends.etcd.rpc.connections import Connections
-from fencedlock._backends.etcd.rpc.methods import STATUS
+from fencedlock._backends.etcd.transport.attempts import Attempt
+from fencedlock._backends.etcd.transport.channels import Channel
+from fencedlock._backends.etcd.transport.connections import Connections
+from fencedlock._backends.etcd.transport.methods import STATUS
 from tests.support.waiting import eventually
 
 

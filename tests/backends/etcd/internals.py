@@ -8,9 +8,9 @@ import fencedlock
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._backends.etcd.entries import Entry, EntryValue, Queue
 from fencedlock._backends.etcd.keys import lock_keys
-from fencedlock._backends.etcd.rpc.messages import messages
-from fencedlock._backends.etcd.rpc.methods import LEASE_GRANT, PUT, RANGE
 from fencedlock._backends.etcd.session import EtcdSession
+from fencedlock._backends.etcd.transport.messages import messages
+from fencedlock._backends.etcd.transport.methods import LEASE_GRANT, PUT, RANGE
 from tests.support.etcd_servers import EtcdServer
 
 

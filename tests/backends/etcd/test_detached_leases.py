@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._backends.etcd.rpc.messages import messages
-from fencedlock._backends.etcd.rpc.methods import LEASE_TIME_TO_LIVE
+from fencedlock._backends.etcd.transport.messages import messages
+from fencedlock._backends.etcd.transport.methods import LEASE_TIME_TO_LIVE
 from fencedlock.errors import BackendError
 from tests.backends.etcd.internals import entries_of
 from tests.support.etcd_servers import EtcdServer

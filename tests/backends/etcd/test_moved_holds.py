@@ -15,8 +15,8 @@ import fencedlock
 from fencedlock._backends.etcd.claim_state import claim_state_of
 from fencedlock._backends.etcd.leases import Lease
 from fencedlock._backends.etcd.renewals import Round
-from fencedlock._backends.etcd.rpc.attempts import Attempt
-from fencedlock._backends.etcd.rpc.methods import LEASE_KEEP_ALIVE, Method
+from fencedlock._backends.etcd.transport.attempts import Attempt
+from fencedlock._backends.etcd.transport.methods import LEASE_KEEP_ALIVE, Method
 from fencedlock._base.handle import handle_of
 from fencedlock._core.claims import Hold
 from fencedlock._core.responses import NotOurs, Renewed

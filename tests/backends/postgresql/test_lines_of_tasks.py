@@ -19,8 +19,8 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._backends.thread_calls import _Lane
 from fencedlock._base.handle import handle_of
-from fencedlock._core.retries import Patience, Retries
 from fencedlock._platform.clock import Deadline
+from fencedlock._transport.retries import Patience, Retries
 from tests.backends.postgresql.databases import Database, NewPostgreSQL
 from tests.backends.postgresql.services import NewService, Service, Tasks, results
 from tests.support.proxy import HOLD, LOSE_REPLY_AND_CUT
@@ -225,7 +225,7 @@ def test_a_loop_that_ends_with_full_lines_leaves_no_lock_and_no_thread(tasks: Ta
 FORKING = """
 import asyncio, os, sys, warnings
 import fencedlock
-from fencedlock._backends.postgresql.pool import Loan
+from fencedlock._backends.postgresql.transport.pool import Loan
 from fencedlock.asyncio import Lock
 
 warnings.simplefilter("ignore")

@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 import fencedlock
 from fencedlock import ConfigurationError
 from fencedlock._backends.redis.lock import RedisLock
-from fencedlock._backends.redis.scripts import bulks, keys_of, lock_key, name_of
+from fencedlock._backends.redis.scripts import keys_of, lock_key, name_of
+from fencedlock._backends.redis.transport.commands import bulks
 from fencedlock._core.validation import checked_namespace
 
 names = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=50)

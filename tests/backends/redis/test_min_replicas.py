@@ -18,7 +18,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock import BackendUnavailableError, ConfigurationError, FencingToken
-from fencedlock._core import retries
+from fencedlock._transport import retries
 from tests.support.fixture_types import Connect, NewContender, NewProxy, NewRedis
 from tests.support.proxy import LOSE_REPLY
 from tests.support.servers import RedisServer, free_port, wait_for_replicas

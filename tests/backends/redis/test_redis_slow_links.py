@@ -13,8 +13,8 @@ import redis
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock._backends.redis.connections import MAX_CONNECTIONS
 from fencedlock._backends.redis.quorum.nodes import THREADS
+from fencedlock._backends.redis.transport.connections import MAX_CONNECTIONS
 from tests.support.fixture_types import Connect, NewRedis
 from tests.support.proxy import HOLD, Proxy
 from tests.support.servers import RedisServer, form_cluster, replicate_in_cluster, wait_for_replicas
@@ -50,7 +50,7 @@ def test_a_task_sends_its_release_once_on_an_idle_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A duplicate release would report a lost lock if other clients had used it in between."""
-    monkeypatch.setattr("fencedlock._backends.redis.pipe.STALE_SECONDS", 0)
+    monkeypatch.setattr("fencedlock._backends.redis.transport.pipe.STALE_SECONDS", 0)
     link = distant(server)
     client = connect(url_of(link))
 

@@ -13,11 +13,11 @@ import redis.sentinel
 
 import fencedlock
 from fencedlock import ConfigurationError
-from fencedlock._backends.contact import Contact
-from fencedlock._backends.redis import sentinels
-from fencedlock._backends.redis import sentinels as sentinels_module
-from fencedlock._backends.redis.sentinels import Sentinels
+from fencedlock._backends.redis.transport import sentinels
+from fencedlock._backends.redis.transport import sentinels as sentinels_module
+from fencedlock._backends.redis.transport.sentinels import Sentinels
 from fencedlock._cli.main import main
+from fencedlock._transport.contact import Contact
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.hand_offs import notified_hand_off
 from tests.support.servers import RedisServer, SentinelService, wait_for_replicas

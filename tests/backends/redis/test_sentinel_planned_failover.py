@@ -14,7 +14,7 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock._backends.redis import sentinels
+from fencedlock._backends.redis.transport import sentinels
 from tests.support.fixture_types import Connect, NewContender, NewRedis
 from tests.support.servers import SentinelService, wait_for_replicas
 from tests.support.waiting import eventually

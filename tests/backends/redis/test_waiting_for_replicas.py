@@ -9,9 +9,10 @@ from contextlib import closing
 import pytest
 
 import fencedlock
-from fencedlock._backends.redis import backend, confirmation, connections, durability, replicas
+from fencedlock._backends.redis import backend, confirmation, durability, replicas
 from fencedlock._backends.redis.info import Info
-from fencedlock._backends.redis.scripts import pack
+from fencedlock._backends.redis.transport import connections
+from fencedlock._backends.redis.transport.commands import pack
 from fencedlock._base.handle import handle_of
 from fencedlock._core.responses import Renewed
 from tests.backends.redis.redis_helpers import master_of_slot, user, without

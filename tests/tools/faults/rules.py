@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fencedlock._core.stalls import RECOVERY_SECONDS, STALL_SECONDS
+from fencedlock._transport.stalls import RECOVERY_SECONDS, STALL_SECONDS
 from tests.tools.faults.history import (
     FAIL,
     OK,

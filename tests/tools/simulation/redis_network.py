@@ -10,14 +10,14 @@ from typing import Any
 
 import redis.exceptions
 
-from fencedlock._backends.progress import Progress
-from fencedlock._backends.redis.connections import ConnectionCallbacks
 from fencedlock._backends.redis.replicas import Replicas
 from fencedlock._backends.redis.runs import Run
-from fencedlock._backends.redis.scripts import lacks_script, with_text
 from fencedlock._backends.redis.subscriber import _Stream
+from fencedlock._backends.redis.transport.commands import lacks_script, with_text
+from fencedlock._backends.redis.transport.connections import ConnectionCallbacks
 from fencedlock._core.backend import Listener
-from fencedlock._core.failures import record_attempt
+from fencedlock._transport.failures import record_attempt
+from fencedlock._transport.progress import Progress
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 from tests.tools.simulation.network import Link
 from tests.tools.simulation.primitives import Waiters, here, now_seconds
@@ -214,7 +214,7 @@ class Connector:
 
 
 class Connections:
-    """The same for its users as :class:`fencedlock._backends.redis.connections.Connections`."""
+    """The same for its users as the pool in ``_backends/redis/transport/connections.py``."""
 
     def __init__(
         self, connector: Connector, callbacks: ConnectionCallbacks, _seconds: float

@@ -12,12 +12,16 @@ from functools import partial
 from statistics import median_low
 from typing import NamedTuple, TypeVar
 
-from fencedlock._backends.redis.connections import remaining_timeout, reply_seconds
-from fencedlock._backends.redis.first_connection import CHECK_ADDRESS
 from fencedlock._backends.redis.quorum.nodes import Node, Steps
-from fencedlock._backends.redis.wire import Wire
+from fencedlock._backends.redis.transport.connections import remaining_timeout, reply_seconds
+from fencedlock._backends.redis.transport.first_connection import CHECK_ADDRESS
+from fencedlock._backends.redis.transport.wire import Wire
 from fencedlock._core.claims import Claim
-from fencedlock._core.failures import (
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.interrupts import wait_without_mutexes
+from fencedlock._platform.sockets import make_poll, poll_within
+from fencedlock._platform.wakeup import Wakeup
+from fencedlock._transport.failures import (
     as_final,
     has_reason,
     is_final,
@@ -26,12 +30,8 @@ from fencedlock._core.failures import (
     was_sent,
     with_reason,
 )
-from fencedlock._core.messages import numbered
-from fencedlock._core.retries import Patience
-from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.interrupts import wait_without_mutexes
-from fencedlock._platform.sockets import make_poll, poll_within
-from fencedlock._platform.wakeup import Wakeup
+from fencedlock._transport.phrases import numbered
+from fencedlock._transport.retries import Patience
 from fencedlock.errors import BackendError, BackendUnavailableError, FencedLockError
 
 _T = TypeVar("_T")

@@ -133,7 +133,7 @@ def redis_fence(bench: Bench) -> Calls:
 
 @case("EtcdFence.transaction: {} keys", (1, 100), {"etcd": "a plain Txn"})
 def etcd_fence(bench: Bench) -> Calls:
-    from fencedlock._backends.etcd.rpc.messages import messages, put
+    from fencedlock._backends.etcd.transport.messages import messages, put
     from fencedlock.fencing.etcd import EtcdFence
 
     client = bench.connect()

@@ -196,7 +196,7 @@ def list_peer_locks(bench: Bench) -> Call:
         return lambda: driver.mget(driver.keys(f"{bench.prefix}*"))
     if bench.server == "postgresql":
         return lambda: driver.execute("SELECT * FROM pg_locks").fetchall()
-    from fencedlock._backends.etcd.rpc.messages import messages
+    from fencedlock._backends.etcd.transport.messages import messages
 
     start = bench.prefix.encode()
     request = messages().RangeRequest(key=start, range_end=start + b"\xff").SerializeToString()

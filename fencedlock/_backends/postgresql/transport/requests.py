@@ -1,0 +1,65 @@
+"""A request to PostgreSQL, and its reply."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+ON_PRIMARY = "/*NO LOAD BALANCE*/ "
+"""Begins every statement that we send, so that Pgpool-II does not pass it to a standby.
+
+Pgpool-II takes a SELECT for a read if its function did not exist when it was first called.
+"""
+
+OWN_PATH = "SET LOCAL search_path = pg_catalog, pg_temp; "
+"""Precedes a query that uses more than our own functions, so that it gets the built-in ones."""
+
+Statements = Callable[[int], str]
+"""Returns the SQL of a request, given its deadline in µs of server time."""
+
+SharedStep = Literal["arrive", "poll", "release"]
+"""What an operation does on a shared lock. A claim *arrives* if it has no place in the queue."""
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """A request for one name, which may take part in a group commit.
+
+    Any thread may call ``statement``, even after the operation's own caller has stopped waiting.
+    """
+
+    key: str
+    statement: Statements
+    may_notify: bool
+    """True if it may notify a waiter, and False if it may wait for the disk. It never does both."""
+    shared_step: SharedStep | None = None
+    """Operations on one name may share a transaction if they have the same step, but not None."""
+
+
+class Reply(NamedTuple):
+    """The server's reply to a request."""
+
+    values: list[str]
+    """The value of each operation, without its follow-ups."""
+    asked_at: float
+    """The local time just before the request was sent."""
+    session: str
+    """Identifies the server process that has run the request. Empty without ``WITH_SESSION``."""
+    is_replayed: bool = False
+    """True if an earlier copy got no response. The server may have run it, or may still do so."""
+
+
+def as_literal(statement: str) -> str:
+    """Return a statement as an SQL string, for a function that executes it."""
+    quoted = statement.replace("'", "''")
+    return f"'{quoted}'"
+
+
+def as_one_select(statements: list[str]) -> str:
+    """Combine statements that each select one expression. Each value becomes a column.
+
+    psycopg gives up the GIL for the result of every statement. In a busy process, the results of 50
+    statements can take seconds to read.
+    """
+    return "SELECT " + ", ".join([each.removeprefix("SELECT ") for each in statements])

@@ -1,0 +1,59 @@
+"""What a ``postgresql://`` URL says."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from fencedlock._backends.postgresql.transport.django import Database
+from fencedlock._transport.passwords import Password
+
+MIN_CONNECTIONS = 2
+"""One connection for requests, and one for the renewals that a slow request would hold up."""
+
+DEFAULT_CONNECTIONS = 3
+"""The same, and one connection for notifications."""
+
+IDLE_SECONDS = 60.0
+"""After this time without use, a connection is closed, so that a serverless database can sleep."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A database to connect to."""
+
+    where: str
+    """The URL without credentials, for messages."""
+    parameters: Mapping[str, str] = field(repr=False)
+    """The connection parameters of libpq."""
+    survey: str = "SELECT ''; "
+    """SQL with one value, which a new connection runs in the round trip of its first query."""
+    password: Password | None = None
+    """What replaces the password among the parameters."""
+    resolve: Callable[[], Target] | None = None
+    """Returns the real target, if that is not known until the first connection."""
+    django_database: Database | None = None
+    """The entry of Django's settings from which this target was resolved."""
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The settings that only PostgreSQL has."""
+
+    target: Target
+    listen_target: Target
+    """Where notifications are received. It is ``target`` unless the URL has ``listen_url``."""
+    is_durable: bool
+    """True if grants, renewals and releases wait for the disk."""
+    max_connections: int
+    """The most connections of the client, including the one for notifications."""
+
+    @property
+    def may_listen(self) -> bool:
+        """True if the limit leaves room for the connection that receives notifications."""
+        return self.max_connections > MIN_CONNECTIONS
+
+    @property
+    def pool_size(self) -> int:
+        """The most connections for requests."""
+        return self.max_connections - 1 if self.may_listen else self.max_connections

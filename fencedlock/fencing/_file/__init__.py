@@ -1,0 +1,1 @@
+"""The files that ``FileFence`` keeps next to the file that it protects."""

@@ -1,0 +1,1 @@
+"""What the fences need to know about SQLAlchemy's sessions and tables."""
