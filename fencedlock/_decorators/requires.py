@@ -6,7 +6,7 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import Any, ParamSpec, TypeVar, cast
 
-from fencedlock._base.handle import ObjectOwned
+from fencedlock._base.object_owned import ObjectOwned
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._decorators.calls import shape_of
 from fencedlock._decorators.names import raise_if_no_name, template

@@ -1,4 +1,4 @@
-"""What an owner does with its hold before it releases it: nest it, and renew it.
+"""A hold before its release: it is made from a grant, nested, and renewed.
 
 Threads and tasks share this code.
 """
@@ -6,13 +6,17 @@ Threads and tasks share this code.
 from __future__ import annotations
 
 import math
+from functools import partial
 
-from fencedlock._core.claims import Hold
+from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import LeaseState
-from fencedlock._core.responses import Renewed
+from fencedlock._core.responses import Grant, Renewed
 from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.pool_jobs import running_job
 from fencedlock._platform.waits import sleep
+from fencedlock._runtime import enclosing
 from fencedlock._runtime.client_state import ClientState
+from fencedlock._runtime.executor_jobs import task_ended, watch_jobs
 from fencedlock._runtime.handle_record import HandleRecord
 from fencedlock._runtime.loss import (
     is_lost,
@@ -21,8 +25,14 @@ from fencedlock._runtime.loss import (
     renewal_succeeded,
     report_not_renewed,
 )
-from fencedlock._transport.failures import add_context, record_deadline
-from fencedlock._transport.retries import pause_seconds
+from fencedlock._runtime.owners import TaskOwner, current_owner, this_thread
+from fencedlock._transport.failures import (
+    add_context,
+    record_deadline,
+)
+from fencedlock._transport.retries import (
+    pause_seconds,
+)
 from fencedlock.errors import (
     BackendError,
     BackendUnavailableError,
@@ -31,9 +41,80 @@ from fencedlock.errors import (
     NotOwnedError,
 )
 
+BRIEF_RENEWAL_SECONDS = 0.05
+"""The delay before the short first lease of a grant by notification is renewed.
+
+A hold that ends sooner saves this request.
+"""
+
 # Interrupts: no call. Looking up a member of an enum is also slow.
 _HELD = LeaseState.HELD
 _RELEASED = LeaseState.RELEASED
+
+
+def make_hold(record: HandleRecord, claim: Claim, grant: Grant) -> bool:  # noqa: C901, PLR0912, PLR0915
+    """Turn a grant into a hold. Return False if the grant has expired or the claim is closed.
+
+    The owner gets the hold in the very last step. Until then, giving up the claim undoes all steps.
+    """
+    state = record.state
+    entry = record.entry
+    owner = claim.owner
+    token, deadline, abandoned, is_brief = grant
+    now = now_seconds()
+    if deadline <= now or claim.closed:
+        return False
+    claim.granted(grant)
+    hold = Hold(claim, token, deadline, abandoned, record.handle, entry.holds, now)
+
+    renew_after = claim.lease_seconds / 3
+    is_old = deadline - now < 1.5 * renew_after  # A slow log handler may have delayed the caller.
+    if is_brief or is_old:
+        renew_after = min(BRIEF_RENEWAL_SECONDS, (deadline - now) / 3)
+    if claim.inherited is not None and not claim.may_exist:  # the lock was passed on locally
+        hold.follow(claim.inherited)
+    elif is_brief:
+        state.backend.saw(claim.bound.name, token, now)
+    if owner.is_candidate:
+        renew_after = min(renew_after, hold.next_renewal_seconds(now))
+    if record.max_hold_seconds is not None:
+        hold.limit(record.max_hold_seconds, now)
+        renew_after = min(renew_after, hold.next_renewal_seconds(now))
+    state.scheduler.begin(hold, renew_after, now + renew_after)
+
+    previous = entry.holds.get(owner.id)
+    if owner.thread is owner:
+        entry.entered.set((claim.id, 1))
+        if this_thread.owner.is_in_pool:
+            hold.acquired_in(running_job(own_frames=4))
+    elif isinstance(owner, TaskOwner):
+        owner.at_end(hold, partial(task_ended, state))
+        watch_jobs(hold)
+    else:
+        acquirer = current_owner()
+        hold.acquired_by(acquirer)
+        if claim.closed:
+            return False  # the grant has ended, so the previous hold may be a valid one
+        record.supersede(previous, acquirer)
+        if acquirer.kind == "task":
+            watch_jobs(hold)
+    if previous is not None and not previous.is_active():
+        previous.take_from_owner()  # or a thread that is removing it could remove the new hold
+    # A permit can be handed on, so only its statement encloses.
+    if claim.shared is not None and owner.thread is not None:
+        enclosing.enclose(hold)
+
+    if claim.queue is not None:
+        claim.queue.leave(claim, hold)
+    if claim.wakeup is not None and claim.has_queued:
+        state.scheduler.discard(claim)
+        state.long_waits.ended(claim, "acquired")
+    if state.is_from_parent(claim):
+        state.scheduler.discard(hold)  # or else the child would renew the lock of its parent
+        return False
+    if state.statistics is not None:
+        state.statistics.acquired(hold)
+    return record.give_to_owner(hold)
 
 
 # --- reentrancy

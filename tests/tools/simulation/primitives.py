@@ -336,7 +336,7 @@ def system_of(*modules: Any) -> Iterator[Patches]:
                 patches.set(module, "secrets", _SECRETS)
             if getattr(module, "random", None) is random and module not in modules:
                 patches.set(module, "random", _RANDOM)
-        from fencedlock._base.handle import CallerOwned
+        from fencedlock._base.caller_owned import CallerOwned
 
         patches.set(CallerOwned, "owner", staticmethod(current_owner))
         patches.set(thread_driver, "Wakeup", Wakeup)

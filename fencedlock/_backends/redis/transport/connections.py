@@ -24,7 +24,7 @@ from fencedlock._backends.redis.transport.conditions import Ask, Confirmation, S
 from fencedlock._backends.redis.transport.connector import Connector
 from fencedlock._backends.redis.transport.errors import Meaning, meaning_of
 from fencedlock._backends.redis.transport.handshakes import Handshakes
-from fencedlock._backends.redis.transport.wire import SIGNS, Wire
+from fencedlock._backends.redis.transport.wire import Wire, is_error_reply, is_script_reply
 from fencedlock._platform.clock import Deadline, now_seconds
 from fencedlock._platform.interrupts import (
     raise_if_handlers,
@@ -255,11 +255,10 @@ class Connections:
         reply: bytes | None = None
         try:
             received = wire.sock.recv(_LINE_BYTES)
-            if received[-2:] == b"\r\n" and received.find(b"\n") == len(received) - 1:
-                if received[:1] in SIGNS:
-                    reply = received
-                elif received[:1] == b"-":
-                    reply = b""
+            if is_script_reply(received):
+                reply = received
+            elif is_error_reply(received):
+                reply = b""
             if reply is not None:
                 wire.replied(asked_at)
                 self._idle.append(wire)
@@ -351,11 +350,7 @@ class Connections:
                     reply: Any = lines[0] if exchange is None else lines
                 elif exchange is None:  # This is the fast path of Wire.ask_lines() for one line.
                     reply = wire.exchange(packed, _LINE_BYTES)
-                    if not (
-                        reply[:1] in SIGNS
-                        and reply[-2:] == b"\r\n"
-                        and reply.find(b"\n") == len(reply) - 1
-                    ):
+                    if not is_script_reply(reply):
                         reply = wire.lines(reply, 1)[0]
                 else:
                     reply = exchange(wire, packed)

@@ -23,7 +23,13 @@ from fencedlock._backends.redis.transport.connections import (
     Connections,
     probe_seconds,
 )
-from fencedlock._backends.redis.transport.wire import NOT_NOW, SIGNS, LineReply, Wire, as_lines
+from fencedlock._backends.redis.transport.wire import (
+    NOT_NOW,
+    LineReply,
+    Wire,
+    as_lines,
+    is_script_reply,
+)
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import (
     is_owned,
@@ -361,13 +367,7 @@ class Pipe:
             self._probe_until = _NEVER
             in_flight = self._in_flight
             # The fast path: exactly one reply, as in most reads.
-            if (
-                not self._unread
-                and in_flight
-                and data[:1] in SIGNS
-                and data[-2:] == b"\r\n"
-                and data.find(b"\n") == len(data) - 1
-            ):
+            if not self._unread and in_flight and is_script_reply(data):
                 request = in_flight[0]
                 self._alive_at = request.asked_at
                 request.deliver(data)

@@ -42,8 +42,15 @@ _CHUNK_BYTES = 4096
 
 _T = TypeVar("_T")
 
-SIGNS = frozenset((b"+", b":"))
+_SIGNS = frozenset((b"+", b":"))
 """The type bytes with which the reply of a script begins: words or a number."""
+
+_REST_OF_LINE = rb"[^\n]*\r\n"
+
+is_script_reply = re.compile(rb"[+:]" + _REST_OF_LINE).fullmatch
+"""Matches if the bytes are exactly one reply of a script, as those of most reads are."""
+
+is_error_reply = re.compile(rb"-" + _REST_OF_LINE).fullmatch
 
 NOT_NOW = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 """The errors that a non-blocking socket raises when a call would block."""
@@ -288,7 +295,7 @@ class Wire:
         """Parse one line without its line end. Raise ValueError if no script returns it."""
         kind = line[:1]
         # An extra line would be mistaken for the reply to the next request.
-        if kind in SIGNS and b"\n" not in line:
+        if kind in _SIGNS and b"\n" not in line:
             return line + b"\r\n"
         if kind == b"-":
             return error_parser_of(self._connection)(line[1:].decode(errors="replace"))

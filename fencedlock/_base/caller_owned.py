@@ -1,0 +1,126 @@
+"""The handle of the locks whose holds belong to the calling thread or task."""
+
+from __future__ import annotations
+
+import sys
+from datetime import timedelta
+
+from fencedlock._base.explanations import OTHER_WORK
+from fencedlock._base.handle import Handle
+from fencedlock._core.claims import Hold
+from fencedlock._core.leases import LeaseState
+from fencedlock._platform.process import not_forked, reset_if_forked
+from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.handle_record import HandleRecord
+from fencedlock._runtime.holding import acquire_nested, released_nested
+from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.releasing import raise_unless_none
+from fencedlock._runtime.thread_driver import acquire, release
+from fencedlock.errors import (
+    NotOwnedError,
+    WouldDeadlockError,
+)
+
+_REFUSED = -1
+"""The depth in ``LockEntry.entered`` of a context whose thread holds the lock for other work."""
+
+_RELEASED = LeaseState.RELEASED  # looking up a member of an enum is slow
+
+
+class CallerOwned(Handle):
+    """The handle of a reentrant lock, whose holds belong to the calling thread or task."""
+
+    owner = staticmethod(current_owner)
+
+    _former: tuple[HandleRecord, ...] = ()
+    """The records for earlier clients, in which callers still have lost holds."""
+
+    def find_record(self) -> HandleRecord:
+        """Return the record for the client in which the caller has a lost hold, if it has one."""
+        assert self.selector is not None
+        if self._current is None:
+            return self.bind()
+        for former in self._former:
+            hold = former.entry.holds.get(self.owner().id)
+            if hold is not None and self.selector.covers(former.state, hold):
+                return former
+        with STATE_MUTEX:
+            self._use(self._current)
+        return self._current
+
+    def _use(self, record: HandleRecord) -> None:
+        self._current = record
+        if self._former:
+            self._former = tuple([each for each in self._former if each.entry.holds])
+        if self._former:
+            vars(self).pop("record", None)  # it now depends on the caller
+        else:
+            self.record = record
+
+    def _leave_behind(self, former: HandleRecord) -> None:
+        with STATE_MUTEX:
+            self._former = tuple({*self._former, former})
+
+    def hold(self) -> Hold | None:
+        hold = Handle.hold(self)  # super() is slow, and each statement of a task runs this 4 times.
+        if self.selector is None or (hold and self.selector.covers(self.record.state, hold)):
+            return hold
+        if sys.is_finalizing():  # the lock can't move any more
+            return hold
+        self.bind()  # the caller may hold the lock through another object, in a newer client
+        return super().hold()
+
+    def acquire(self, timeout_seconds: float, cancel: Cancellation | None) -> bool:
+        """Add a level to the caller's hold, or else block until the lock is acquired."""
+        if not not_forked[0]:
+            reset_if_forked()
+        owner = self.owner()
+        record = self.record
+        hold = record.entry.holds.get(owner.id)
+        if self.selector is not None and not (hold and self.selector.covers(record.state, hold)):
+            return self._acquire_pinned(owner, timeout_seconds, cancel)
+        if hold is not None and hold.state is not _RELEASED:
+            if not record.entry.may_reenter(hold):
+                return self.refuse_other_work(hold, timeout_seconds)
+            record.entry.note_nested(hold)
+            if acquire_nested(record.state, hold):
+                return True
+        return acquire(record, owner, timeout_seconds, cancel)
+
+    def refuse_other_work(self, hold: Hold, timeout_seconds: float) -> bool:
+        """Refuse an acquisition in a thread that has this hold on behalf of another context.
+
+        A non-blocking call returns False. Any other call raises WouldDeadlockError, because waiting
+        would block the thread that has to release the lock.
+        """
+        entered = self.record.entry.entered
+        if entered.get()[0] != hold.claim.id:
+            entered.set((hold.claim.id, _REFUSED))  # so that the caller's "finally" can't release
+        if timeout_seconds:
+            raise WouldDeadlockError(
+                f"can't wait for lock {self.name!r}: {OTHER_WORK}", lock=self.name
+            )
+        return False
+
+    def release(self, keep: float | timedelta = 0.0) -> None:
+        """Release one level of the caller's hold. The last level blocks for the response."""
+        if not not_forked[0]:
+            reset_if_forked()
+        record = self.record
+        keep_seconds = 0.0 if keep == 0 else self.checked_keep(keep)
+        hold = record.entry.holds.get(self.owner().id)
+        if hold is None:
+            hold = self.own_hold("cannot release un-acquired lock")
+            record = self.record
+        claim_id, own_depth = record.entry.entered.get()
+        if own_depth == _REFUSED and claim_id == hold.claim.id:
+            raise NotOwnedError(f"can't release lock {self.name!r}: {OTHER_WORK}", lock=self.name)
+        if hold.depth > 1:
+            if keep_seconds:
+                raise self.nested_keep_error(hold.depth)
+            if hold.remove_level():
+                record.entry.entered.set((claim_id, max(0, own_depth - 1)))
+                raise_unless_none(released_nested(record, hold))
+                return
+        release(record, hold, keep_seconds)

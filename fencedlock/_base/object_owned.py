@@ -1,0 +1,179 @@
+"""The handle of the locks that own their holds themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+
+from fencedlock._base.handle import Handle
+from fencedlock._base.spec import LockSpec
+from fencedlock._core.claims import Hold, Owner
+from fencedlock._core.leases import NOT_OURS_REASON, LeaseEvent, LeaseState
+from fencedlock._core.shared_locks import PermitRequest
+from fencedlock._platform.process import not_forked, reset_if_forked
+from fencedlock._platform.state_mutex import STATE_MUTEX
+from fencedlock._runtime.cancellation import Cancellation
+from fencedlock._runtime.handle_record import HandleRecord
+from fencedlock._runtime.loss import raise_if_lost, report_lost
+from fencedlock._runtime.owners import HandleOwner, current_owner
+from fencedlock._runtime.thread_driver import acquire, release
+
+_RELEASED = LeaseState.RELEASED  # looking up a member of an enum is slow
+_LOST = LeaseState.LOST
+
+
+class ObjectOwned(Handle):
+    """The handle of a lock that owns its hold itself, so that any thread or task may release it."""
+
+    _owner_class: type[HandleOwner] = HandleOwner
+    _former: Mapping[Hold, HandleRecord] = {}
+    """The records for the superseded holds that were acquired through earlier clients."""
+    serves_stream: bool = False
+    """True if the lock is that of a decorated generator, and covers only its :attr:`borrower`."""
+    borrower: Owner | None = None
+    """The thread or task that is running the decorated code to which the hold belongs.
+
+    Only that thread or task changes it.
+
+    Interrupts: no call. A cleanup may clear the field directly.
+    """
+
+    def __init__(
+        self, lock: object, spec: LockSpec, permit_request: PermitRequest | None = None
+    ) -> None:
+        super().__init__(lock, spec, permit_request)
+        self._owner = self._owner_class()
+
+    def _leave_behind(self, former: HandleRecord) -> None:
+        hold = former.entry.holds.get(self._owner.id)
+        if hold is not None and (former.state.is_ending or not hold.is_active()):
+            former.set_aside(hold)
+            hold.drop_with_owner()
+        with STATE_MUTEX:
+            lost = [*former.superseded.values(), *([hold] if hold else [])]
+            self._former = {each: self._former.get(each, former) for each in lost}
+
+    def record_of(self, hold: Hold, /) -> HandleRecord:
+        return self._former.get(hold) or self.record
+
+    def owner(self) -> HandleOwner:
+        return self._owner
+
+    def acquiring_owner(self) -> HandleOwner:
+        return self._owner.here()
+
+    def label(self, text: str) -> None:
+        """Show this ASCII text to other processes, after the holder of each later claim."""
+        self._owner.label(text)
+
+    # --- decorated functions and generators
+
+    def reserve_for_stream(self) -> None:
+        """Record that the lock belongs to one call of a decorated generator function."""
+        self.serves_stream = True
+
+    def outer_hold(self) -> Hold | None:
+        """Return the caller's hold of the same lock, which a nested call reuses.
+
+        Raises:
+            LockLostError: That hold was lost.
+        """
+        reset_if_forked()
+        record = self.bind()
+        hold = record.entry.holds.get(current_owner().id)
+        if hold is None or hold.state is _RELEASED or not record.entry.may_reenter(hold):
+            return None
+        raise_if_lost(record.state, hold)
+        return hold
+
+    def lend(self) -> None:
+        """Let the caller reenter the hold, if there is one, until :meth:`take_back`."""
+        self.take_back()  # Interrupts: finish later. The last take_back() may not have run.
+        hold = self.hold()
+        if hold is not None:
+            self.borrower = current_owner()
+            hold.acquired_by(self.borrower)
+            if self.serves_stream:
+                hold.lend_to(self.borrower)
+
+    def take_back(self) -> None:
+        """Undo :meth:`lend`. Safe to repeat."""
+        if self.borrower is not None:
+            self.latest_hold().take_back_from(self.borrower)
+            self.borrower = None
+
+    # --- acquiring and releasing
+
+    def hold(self) -> Hold | None:
+        current = super().hold()
+        if current is not None and current.state is _LOST and self._is_hidden(current):
+            current = None
+        superseded = self.record.superseded
+        if not superseded:
+            return current
+        # A caller that has lost the lock, and has not released it yet, must not take the current
+        # hold for its own. The token of that hold would pass every fence.
+        caller = current_owner()
+        if current is not None and current.acquirer is caller:
+            return current
+        return superseded.get(caller.id, current)
+
+    def _is_hidden(self, hold: Hold) -> bool:
+        """Return True if this is a forked child, and another greenlet or task acquired the hold.
+
+        The hold is kept only to tell that caller of its loss. Its token is valid for the parent.
+        """
+        return self.record.state.is_from_parent(hold.claim) and hold.acquirer is not current_owner()
+
+    def acquire(self, timeout_seconds: float, cancel: Cancellation | None) -> bool:
+        """Block until the lock is acquired."""
+        if not not_forked[0]:
+            reset_if_forked()
+        if self.selector is not None:
+            return self._acquire_pinned(self._owner.here(), timeout_seconds, cancel)
+        return acquire(self.record, self._owner.here(), timeout_seconds, cancel)
+
+    def release(self, keep: float | timedelta = 0.0) -> None:
+        """Release the hold, and block for the response."""
+        keep_seconds = 0.0 if keep == 0 else self.checked_keep(keep)
+        hold = self.begin_release()
+        release(self.record_of(hold), hold, keep_seconds)
+
+    def release_soon(self) -> None:
+        """Have the heartbeat release the hold, if there is one. Destructors may call this."""
+        hold = self.record.entry.holds.get(self._owner.id)
+        if hold is not None and hold.is_active() and not_forked[0]:
+            hold.state = _RELEASED
+            self.record.state.scheduler.dropped(hold)
+
+    def begin_release(self) -> Hold:
+        """Return the hold that the caller releases now, or raise NotOwnedError."""
+        hold = self.own_hold("release unlocked lock")
+        self.record.forget_superseded(hold)
+        return hold
+
+    def ended_by_caller(self, entered: Hold | None, /) -> None:
+        """Record that the caller ends the statement that has entered this hold.
+
+        A framework may end a statement in another thread, even in a thread that has lost an earlier
+        hold of the same lock object.
+        """
+        if entered is not None and super().hold() is entered:
+            entered.acquired_by(current_owner())
+
+    def leave_task(self) -> Hold | None:
+        entered = super().leave_task()
+        self.ended_by_caller(entered)
+        return entered
+
+    def was_replaced(self, entered: Hold, /) -> bool:
+        if self.record.forget_superseded(entered):
+            return True
+        current = super().hold()
+        if current is None:
+            return entered.state is LeaseState.LOST
+        if entered.state is _RELEASED or current.acquirer is current_owner():
+            return False
+        # Another caller can only have got the lock if this hold was lost, even if nobody noticed.
+        report_lost(self.record.state, entered, LeaseEvent.NOT_OURS, NOT_OURS_REASON)
+        return True
