@@ -12,14 +12,13 @@ stream in place of SIGKILL.
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import sys
-import tempfile
 from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
+from fencedlock._cli.unix_sockets import Listener, new_socket
 from fencedlock._platform import liveness
 from fencedlock._platform.ancestors import ancestors
 
@@ -33,7 +32,7 @@ class Contact(NamedTuple):
     pid: int
     start_ticks: int | None = None
     """When the watchdog started. None without ``/proc``, where the other fields replace it."""
-    socket_path: str = ""
+    address: str = ""
     descriptor: int = -1
     """The pipe that all background jobs inherit."""
     inode: int = 0
@@ -96,8 +95,8 @@ class Connection:
     """The inner watchdog's end of a lifeline, without ``/proc``."""
 
     def __init__(self, contact: Contact) -> None:
-        self._socket = _new_socket()
-        self._socket.connect(contact.socket_path)
+        self._socket = new_socket()
+        self._socket.connect(contact.address)
         if self._socket.recv(1) != _WELCOME:
             raise ConnectionResetError("it is ending")
         self._socket.setblocking(False)
@@ -133,31 +132,21 @@ class InnerRuns:
     """The outer watchdog's ends of the lifelines. There are none until :meth:`listen` is called."""
 
     def __init__(self) -> None:
-        self._folder: str | None = None
-        self._listener: socket.socket | None = None
+        self._listener: Listener | None = None
         self._connections: list[socket.socket] = []
 
     def listen(self) -> str:
-        """Return the path of a new socket, or "" if there is none. Only inner runs need it."""
-        with suppress(OSError):
-            # The path of a socket is limited to about 100 bytes, and TMPDIR may be longer.
-            self._folder = tempfile.mkdtemp(prefix="fencedlock-run-", dir="/tmp")
-            path = f"{self._folder}/socket"
-            self._listener = _new_socket()
-            self._listener.setblocking(False)
-            self._listener.bind(path)
-            self._listener.listen()
-            return path
-        return ""
+        """Return the address of a new socket, or "" if there is none."""
+        self._listener = Listener(is_private=True)
+        return self._listener.address
 
     def are_running(self) -> bool:
         """Admit the inner runs that have connected, and return True if any is left."""
-        with suppress(OSError):
-            while self._listener is not None:
-                connection = self._listener.accept()[0]
-                connection.setblocking(False)
+        for connection in self._listener.accept() if self._listener else []:
+            connection.setblocking(False)
+            with suppress(OSError):
                 connection.send(_WELCOME)
-                self._connections.append(connection)
+            self._connections.append(connection)
         self._connections = list(filter(_is_open, self._connections))
         return bool(self._connections)
 
@@ -179,16 +168,6 @@ class InnerRuns:
         """Admit no further inner run."""
         if self._listener is not None:
             self._listener.close()
-            self._listener = None
-        if self._folder is not None:
-            shutil.rmtree(self._folder, ignore_errors=True)
-            self._folder = None
-
-
-def _new_socket() -> socket.socket:
-    if sys.platform == "win32":
-        raise OSError("Windows has no Unix sockets")
-    return socket.socket(socket.AF_UNIX)
 
 
 def _is_open(connection: socket.socket) -> bool:

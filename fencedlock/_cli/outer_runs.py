@@ -22,8 +22,8 @@ class Holdings(NamedTuple):
     """What a run holds."""
 
     client_id: str
-    place: str
-    """The digest of the server and the namespace."""
+    roll_call: str
+    """The address of the run's ``RollCall``."""
     tokens: dict[str, int]
     """The number of each token, by the digest of the name that the user has passed."""
     at_least_seconds: float

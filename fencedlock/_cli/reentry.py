@@ -7,10 +7,12 @@ finds that the turn is held by an outer run too, and so acquires a turn of the t
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from fencedlock._cli.outer_runs import OuterRun, digest_of, outer_runs
-from fencedlock._client.client import Client, server_and_namespace_of
+from fencedlock._cli.roll_call import holds_its_locks
+from fencedlock._client.client import Client
 from fencedlock._core.info import Holder
 from fencedlock._core.messages import who
 from fencedlock._token import FencingToken, slot_name
@@ -54,25 +56,18 @@ def find_entries(client: Client, names: list[str], request: Request) -> dict[str
     return {name: entry for name, entry in found.items() if entry is not None}
 
 
-def raise_if_outer_run_has_lost(client: Client, names: list[str]) -> None:
-    """Raise LockLostError if a run around this one has lost one of these locks.
+def raise_if_outer_run_has_lost(names: Iterable[str]) -> None:
+    """Raise LockLostError unless the runs around this one still hold the locks of these names.
 
     With a new token, the command could write what its predecessors have read under the old one.
     """
     for name in names:
-        runs = runs_around(name)
-        was_held = place_of(client) in [run.holdings.place for run in runs]
-        if was_held and _nearest_hold(client, name, runs) is None:
+        if not all(holds_its_locks(run.holdings.roll_call) for run in runs_around(name)):
             raise LockLostError(
                 "the command was not started, because the outer 'fencedlock run' has lost lock "
-                f"{name!r}: start the outer command again",
+                f"{name!r}, or can't confirm that it holds it: start the outer command again",
                 lock=name,
             )
-
-
-def place_of(client: Client) -> str:
-    """Return the digest of a client's server and namespace."""
-    return digest_of(server_and_namespace_of(client))
 
 
 def runs_around(name: str) -> list[OuterRun]:

@@ -92,7 +92,7 @@ class Event(NamedTuple):
 
 
 class Statistics:
-    """The metrics of one client in this process.
+    """The metrics of one client in this process, or of all its successive default clients.
 
     Get this object from :meth:`fencedlock.Client.statistics`.
 

@@ -7,7 +7,7 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -214,14 +214,25 @@ def test_a_copied_environment_gives_no_entry(run: str, shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("run", [f"{RUN} x", f"{RUN} x --permits 2"], ids=["lock", "permit"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_an_inner_run_does_not_take_anew_a_lock_that_the_outer_run_has_lost(
-    run: str, shell: Shell, client: fencedlock.Client
+    run: str, host: str, shell: Shell, client: fencedlock.Client, server: RedisServer
 ) -> None:
     """Its new token would get what was read under the old one past a fence."""
-    outer = shell(under(f"{run} --ttl 600", f"echo; read line; {run} -- echo started; echo $?"))
+    inner = f"{run} --url redis://{host}:{server.port}/0 -- echo started"
+    outer = shell(under(f"{run} --ttl 600", f"echo; read line; {inner}; echo $?"))
     outer.stdout.readline()
     client.force_release("x")
     assert outer.communicate("\n")[0] == "74\n"
+
+
+@on_each_system
+def test_an_inner_run_acquires_the_same_name_on_another_server(
+    run: str, shell: Shell, own_server: Callable[..., RedisServer]
+) -> None:
+    inner = f"{run} x --url {own_server().url}"
+    outside, inside = lines_of(shell(under(f"{run} x", f"{SHOW}; {under(inner, SHOW)}")))
+    assert inside != outside
 
 
 def test_a_run_that_waits_for_its_ancestor_says_so(shell: Shell) -> None:
