@@ -3,7 +3,7 @@
 Semaphores and read-write locks are shared locks. Their claims wait, renew and end like those of an
 exclusive lock, and also carry a :class:`PermitRequest`. The current holders and waiters of a name
 determine its kind and its limit. ``_backends/redis/lua/shared_lock.lua`` implements the same rules
-for Redis, and decision 20 gives the reasons for them.
+for Redis.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Keeps imports out of lock operations if Python runs with ``-X lazy_imports=all``.
 
 In that mode, a module is imported when its name is first used. That could be in a signal handler,
-in the heartbeat, during a fork or at exit, where an import can block or fail. See decision 7.
+in the heartbeat, during a fork or at exit, where an import can block or fail. An import filter is
+no alternative, because a process has only one, which belongs to the application.
 """
 
 from __future__ import annotations

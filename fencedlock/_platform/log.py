@@ -2,7 +2,8 @@
 
 Log handlers, filters, record factories and hooks for warnings are the application's code. They may
 block, as a handler does whose log server is down, or raise, as a filter does that needs the id of a
-request. Neither may delay a renewal or the report of a loss. See decision 46.
+request. Neither may delay a renewal or the report of a loss. A ``QueueHandler`` would come too
+late, because the application's record factory and filters run before it.
 
 - A background thread passes its records and warnings to one bounded queue, and goes on. So does a
   caller that holds one of our mutexes. The thread ``fencedlock-log`` writes the queue.

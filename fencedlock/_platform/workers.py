@@ -80,7 +80,8 @@ def send_to_workers(message: object) -> None:
 
     Every ``Process`` gets a copy of its parent's private ``_config``, in which ``multiprocessing``
     passes on its own authentication key. Copies of that package are left out unless they have been
-    imported.
+    imported. The environment would not do, because a fork server keeps that of its first start, and
+    every other subprocess would see the password.
 
     Raises:
         ImportError: There is no ``_config``. Workers could then use other locks than their parent.

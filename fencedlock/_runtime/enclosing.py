@@ -4,7 +4,7 @@ A reader may wait for a task that also reads. If that task waited in the queue b
 nobody on any host would make progress, because the reader's lease keeps being renewed. The task
 therefore skips the queue, with the enclosing hold as its *sponsor*.
 
-The state of this module is a context variable, so it needs no mutex. Decision 20 has the reasons.
+The state of this module is a context variable, so it needs no mutex.
 """
 
 from __future__ import annotations

@@ -11,8 +11,7 @@ request would be wasted. The idea is lock cohorting (Dice, Marathe and Shavit, 2
 ``tests/tools/models/batch.py`` has a model.
 
 All state is changed in this module. The members and the backlog are changed under ``STATE_MUTEX``.
-The remaining fields are hints, which are assigned without a mutex. Decision 19 has the
-reasons.
+The remaining fields are hints, which are assigned without a mutex.
 """
 
 from __future__ import annotations

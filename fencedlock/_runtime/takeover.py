@@ -5,7 +5,7 @@ virtual machine look like one host, and each would take the other's processes fo
 
 The id of each claim identifies its process. A waiter asks the server once who is ahead of it. From
 then on, it only checks locally whether those processes still exist. A waiter that is far back in
-the queue first leaves this to the waiters ahead. Decision 17 has the reasons.
+the queue first leaves this to the waiters ahead, so that not every waiter reads the whole queue.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Whether a client has ever reached its server, which tells a wrong address from an outage.
 
-Decision 24 says which failures of a first connection are retried.
+Before the first response, a sign of a wrong address fails at once. A timeout, except in a TLS
+handshake, and a server that is loading are retried. Afterwards, every failure is an outage.
 """
 
 from __future__ import annotations

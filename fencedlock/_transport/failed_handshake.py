@@ -1,4 +1,4 @@
-"""Tells a caller whose time has run out why the client has no connection. See decision 52."""
+"""Tells a caller whose time has run out why the client has no connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The error for data on the lock server that is in a newer format. See decision 39."""
+"""The error for data on the lock server that is in a newer format."""
 
 from __future__ import annotations
 

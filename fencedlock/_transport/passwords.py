@@ -103,7 +103,7 @@ class Password:
         Args:
             timeout_seconds: How long to wait for the function.
             was_reached: Whether the client has ever connected. If not, an exception of the function
-                is probably a mistake, and is not retried. See decision 24.
+                is probably a mistake, and is not retried.
 
         Raises:
             BackendUnavailableError: The function has raised an exception, or is still running.

@@ -1,4 +1,4 @@
-"""When a server has last responded, which tells a slow call from an outage. See decision 42."""
+"""When a server has last responded, which tells a slow call from an outage."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """How long a call waits for the server, and when it repeats a request. No I/O.
 
-This is the rule for all servers, threads and tasks. Decision 42 has the reasons.
+This is the rule for all servers, threads and tasks. ``docs/design.rst`` has the reasons.
 
 1. A request gets the time that its caller has left, but at least :data:`MIN_REQUEST_SECONDS`.
 2. Only the server's silence uses up that time. While the server responds to the client, a queued

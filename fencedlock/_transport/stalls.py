@@ -17,8 +17,8 @@ There are three signs of an overload:
 The CPU time of the process is no sign by itself, because one thread that computes in the background
 delays nobody.
 
-These observations explain errors (decision 52), and give the requests of a busy process more time
-(decision 42).
+These observations explain errors, and give the requests of a busy process more time (see
+``retries.py``).
 """
 
 from __future__ import annotations

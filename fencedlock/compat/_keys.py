@@ -1,4 +1,9 @@
-"""The key of another library's lock, and the fencing tokens of its holders."""
+"""The key of another library's lock, and the fencing tokens of its holders.
+
+Every acquisition fetches its token at once, because reading an attribute can't await a request. One
+key has the last token of all names. A key for each name would have to outlive its lock, and would
+appear when programs list their locks by pattern.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""What the ``prune()`` methods of all fences share. Decision 49 has the reasons."""
+"""What the ``prune()`` methods of all fences share.
+
+The time of a row has no index, which would cost every check another write. ``prune()`` therefore
+reads the whole table, in pages of its primary key.
+"""
 
 from __future__ import annotations
 

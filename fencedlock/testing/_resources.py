@@ -6,7 +6,8 @@
 3. After its teardown, the server confirms each resource, or else the test gets an error. The
    release is the confirmation, unless the resource stays held for the next test.
 
-Decision 47 has the reasons.
+A resource that is missing in step 2 is not acquired then, because acquiring it out of order could
+deadlock.
 """
 
 from __future__ import annotations

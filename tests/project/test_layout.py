@@ -1,4 +1,4 @@
-"""The rules of decision 8 that ``import-linter`` does not check."""
+"""The rules for the structure of the code that ``import-linter`` does not check."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What keeps the heartbeat on time in a process at full CPU. See decision 50.
+"""What keeps the heartbeat on time in a process at full CPU.
 
 These tests check counts and the order of service. The saturation benchmark measures the times.
 """

@@ -2,9 +2,9 @@
 
 The proxies and the servers of the tests call this module, so a test needs no code for it.
 
-- A busy process gives its requests more time (decision 42). A test that uses a proxy, or that
-  freezes or kills a server, therefore gets the rule of an idle process. To test the other rule,
-  patch ``Stalls.is_busy``.
+- A busy process gives its requests more time. A test that uses a proxy, or that freezes or kills a
+  server, therefore gets the rule of an idle process. To test the other rule, patch
+  ``Stalls.is_busy``.
 - A handshake or a request that a background thread still has in progress can outlast a fault, and
   hide it. The first fault of a test therefore waits for such work. Later faults do not, because the
   first one may have blocked that work.

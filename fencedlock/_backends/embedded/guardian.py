@@ -129,6 +129,8 @@ def _reserve_host(folder: Path) -> None:
     Such servers share only the root directory. Each user has a range of its bytes, in which a
     guardian locks the byte that stands for its /tmp until it ends. A directory takes only shared
     locks, so a guardian locks first and then looks for others. Of two, at least one sees the other.
+
+    An abstract socket would not do: a service with ``PrivateNetwork=yes`` would not see it.
     """
     first_byte = os.geteuid() * _BYTES_PER_USER
     tmp = folder.parent.stat()

@@ -6,7 +6,8 @@ something has happened since then that would make the decision unsafe:
 - An exclusive lock and a writer need no condition. When they are admitted, there is no holder and
   no older entry, and no later entry can pass them.
 - A permit requires that nobody has taken its slots. It takes the lowest free slots, which are below
-  its limit, so distinct slots keep the limit.
+  its limit, so distinct slots keep the limit. Clients with different limits that enter together can
+  exceed the smaller limit, but never the largest.
 - A reader requires that the reader whose token it shares still holds the lock. If there is no such
   reader, it requires that none has entered. A reader that skips the queue requires its sponsor.
 """

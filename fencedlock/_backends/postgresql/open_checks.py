@@ -7,6 +7,9 @@ the server refuse the write lock to a transaction that has only read.
 
 A wrong record can't let two checked transactions overlap: if the new token is checked in another
 transaction, that check waits in place of the acquisition.
+
+The wait is not skipped for all threads of a process. Under Django's ``ATOMIC_REQUESTS``, a thread
+would then hold the lock before the previous holder had committed.
 """
 
 from __future__ import annotations

@@ -2,7 +2,10 @@
 
 A notification is lost if the waiter may not subscribe, or if the script of the releasing client may
 not publish. The subscriber reports the first case. The scripts report the second one in the
-*advice* at the end of a reply, see ``lua/polling.lua``. Decision 24 gives the reasons.
+*advice* at the end of a reply, see ``lua/polling.lua``.
+
+Sharded Pub/Sub would not help if the permission is missing, and ``BLPOP`` would need a connection
+for each waiter.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Refuses to write the values that a Django object has loaded before a transaction's check.
 
 Signals show which objects are created and saved. ``refresh_from_db()`` and the bulk methods send no
-signal for their objects, so their arguments are read from the call stack. Decision 53 has the
-reasons.
+signal for their objects, so their arguments are read from the call stack. The fence follows objects
+and not rows, because any query of a row would otherwise let an old object pass.
 """
 
 # ruff: noqa: SLF001 - Django documents _meta and _state

@@ -3,7 +3,8 @@
 MySQL, SQLite and others can end a transaction by themselves, and run the next statements in a new
 one. A guard does not examine those statements. Just before the commit, it asks the database whether
 the resource's row still holds the token, which proves that no other holder has passed the fence
-since the check. Decision 4 has the reasons.
+since the check. Repeating the check instead would be unsafe, because an older holder may have
+changed the data since the program read it.
 
 Only the thread or task that uses a connection changes its guard, so there is no mutex.
 """

@@ -1,4 +1,4 @@
-"""Locks keep working while a later release upgrades the schema. See decision 39."""
+"""Locks keep working while a later release upgrades the schema."""
 
 from __future__ import annotations
 

@@ -716,8 +716,8 @@ def timeouts(history: History, bounds: Bounds) -> Found:
     """An acquire with a timeout returns in time, whatever happens.
 
     Only the time does not count in which the caller was frozen, or blocked by the application.
-    A call may also go on for as long as its process is busy (decision 42). The timeout of a
-    MultiLock limits only the wait for busy locks, so over a delayed link each of them may be late.
+    A call may also go on for as long as its process is busy. The timeout of a MultiLock limits only
+    the wait for busy locks, so over a delayed link each of them may be late.
     """
     blocks = _blocks(history)
     busy_times = functools.cache(functools.partial(_busy_times, history))

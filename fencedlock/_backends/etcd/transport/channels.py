@@ -2,7 +2,8 @@
 
 A thread keeps the mutex of its channel while it waits for the GIL (grpcio 1.86). In a process that
 computes, one channel therefore completes only a few calls per second, and a renewal would queue
-behind all callers. See decision 51.
+behind all callers. If all channels are busy, callers share one, because waiting for a channel would
+cost whole round trips on a slow link.
 """
 
 from __future__ import annotations

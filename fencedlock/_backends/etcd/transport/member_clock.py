@@ -2,6 +2,9 @@
 
 No gRPC method of etcd returns the time. However, etcd also serves HTTP on its client port, and each
 HTTP response has a ``Date`` header. The path ``/version`` needs neither a user nor a leader.
+
+etcd's lease checkpoints can't replace the clock: they are off by default, and are written only
+every five minutes.
 """
 
 from __future__ import annotations

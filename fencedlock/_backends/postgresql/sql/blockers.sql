@@ -106,6 +106,8 @@ END $$;
 -- * It has been idle for a lease, and the hold has expired or was released a lease ago.
 -- * The server has been waiting for it in a statement, such as COPY, that is at least a lease old,
 --   and the hold expired a lease ago.
+--
+-- This is not SECURITY DEFINER, which would let every user of the locks end other roles' sessions.
 CREATE OR REPLACE FUNCTION fencedlock.terminate_frozen_v1(
     p_key text, p_token bigint, p_gate bigint, p_ended_us bigint, p_lease_us bigint,
     p_has_expired boolean

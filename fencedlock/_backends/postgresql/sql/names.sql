@@ -72,7 +72,7 @@ CREATE OR REPLACE FUNCTION fencedlock.with_release_v1(
 $$;
 
 -- Returns 'repeated' if this grant was released, and otherwise 'lost'. Only this record lets a
--- repeated release count as done; see decision 45.
+-- repeated release count as done.
 CREATE OR REPLACE FUNCTION fencedlock.missing_hold_v1(l fencedlock.locks, p_grant bigint)
 RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN

@@ -6,7 +6,8 @@
 -- The format is a view, so that replacing it waits for all transactions that have checked it, and
 -- all later ones see the new number, whatever their snapshot. The revision is a function, because
 -- replacing a function makes nobody wait. For the same reason, these files must never replace or
--- alter a table or a view that exists. Decision 39 gives the reasons.
+-- alter a table or a view that exists. "Changing the format" in docs/protocol.rst has the steps for
+-- a new revision or format.
 
 PERFORM pg_advisory_xact_lock(hashtext('fencedlock'));
 PERFORM set_config('client_min_messages', 'warning', true);

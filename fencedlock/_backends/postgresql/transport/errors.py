@@ -163,7 +163,7 @@ def _says(words: str, *signs: str) -> bool:
 
 
 def of_connection(words: str, target: Target, *, was_reached: bool) -> BackendError:
-    """Explain a connection that has failed other than by a timeout. See decision 24."""
+    """Explain a connection that has failed other than by a timeout."""
     if _says(words, *_NOT_NOW):
         return _not_connected(target, words)
     if _says(words, *_READ_ONLY):

@@ -3,6 +3,9 @@
 libpq tries the hosts one after the other, always in the same order. After a failover, each new
 connection would wait for a silent old primary, or would end up on an old primary that still accepts
 writes but can't commit them.
+
+Timelines are not compared. That would send new clients to a standby that somebody has promoted for
+a test, while the primary still works.
 """
 
 from __future__ import annotations

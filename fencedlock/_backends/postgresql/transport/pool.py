@@ -4,6 +4,9 @@ Each connection costs the server a process, so callers queue up here instead of 
 rule is that **a renewal never waits behind other work**: it goes first, and other work never gets
 the last connection. :meth:`Pool._choose` decides which slot a caller may have, and changes no loan.
 A queued caller may not need a connection after all: see ``group_commit.py``.
+
+``psycopg_pool`` does not fit: it retries a wrong address in the background, and is not designed to
+survive a fork or an interrupt.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 A published message reaches every node of a cluster. A waiter still subscribes on the master of its
 lock, because only that node knows who is subscribed there, and because its messages arrive sooner.
+Sharded Pub/Sub would need a subscription for each lock, and would lose it when the slot moves.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
--- Defines forget_soon. Include this file after now.lua. Decision 27 gives the reasons.
+-- Defines forget_soon. Include this file after now.lua. Most names are used only once, so a
+-- released lock must not stay for long. It is not deleted at once, because a repeated release needs
+-- its record.
 -- KEYS: see keys.lua
 --
 -- Gives the short TTL to a hash that stores nothing of value except its last token. The TTL begins

@@ -1,5 +1,6 @@
 -- Functions for waiters that poll because notifications are refused. Include this file after
--- queue.lua. Decision 24 gives the reasons, and polling.py is the client's side.
+-- queue.lua. polling.py is the client's side. A waiter that can't subscribe may be dead, so a
+-- release only reserves the lock for it. A grant would block the lock for up to 10 s.
 --
 -- KEYS: see keys.lua. For channels, see queue.lua.
 local MUTE_US = 60000000 -- for how long a refused notification is reported to the lock's waiters

@@ -1,5 +1,5 @@
--- The record of a lock's releases. Only this record lets a repeated release count as done, see
--- decision 45. Include this file after now.lua. Set token, and released to the field 'released'.
+-- The record of a lock's releases. Only this record lets a repeated release count as done.
+-- Include this file after now.lua. Set token, and released to the field 'released'.
 --
 -- KEYS: see keys.lua. The field has up to 16 tokens, each followed by a comma. When it is full, its
 -- tokens move to the hash <lock>:0:released or <lock>:1:released. These keys are not declared,

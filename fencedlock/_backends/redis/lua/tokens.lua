@@ -1,6 +1,6 @@
 -- Functions that issue tokens and keep them. A token is ahead of the server's clock after the clock
 -- was set back, and the clock cannot replace such a token if the server forgets it. Include this
--- file after now.lua. Decision 27 gives the reasons.
+-- file after now.lua.
 -- KEYS: see keys.lua
 
 -- Returns the TTL for a key that stores this token, so that the clock passes the token first.
