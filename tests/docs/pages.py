@@ -1,6 +1,7 @@
 """Reads the code blocks of the documentation, and runs them as a reader who pastes them would.
 
-- The Python blocks of a page are one program, in the order of the page.
+- The Python blocks of a page are one program, in the order of the page. A page about
+  several stores can instead be run one :class:`Section` at a time.
 - A block whose ``:caption:`` is a file name is saved under that name before anything runs. In
   Markdown, a comment on the block's first line gives the name.
 - The ``bash`` blocks run after the program, in the same folder, except for :data:`NOT_RUN`.
@@ -53,6 +54,13 @@ class Block(NamedTuple):
     """The name by which a dedicated test finds the block, if any."""
 
 
+class Section(NamedTuple):
+    """The part of a page from one main heading to the next."""
+
+    title: str
+    text: str
+
+
 class Addresses(NamedTuple):
     """The URLs of the test's servers, which replace the URLs in the pages."""
 
@@ -74,9 +82,15 @@ def all_pages() -> list[Path]:
     return [ROOT / "README.md", *sorted(DOCS.rglob("*.rst"))] if DOCS.exists() else []
 
 
-def blocks_of(page: Path) -> list[Block]:
-    text = page.read_text("utf-8")
-    if page.suffix == ".md":
+def sections_of(page: Path) -> list[Section]:
+    """Split a page at the headings that are underlined with hyphens. The first has no title."""
+    introduction, *rest = re.split(r"(?m)^(\S.*)\n-{3,}$", page.read_text("utf-8"))
+    return [Section("", introduction), *map(Section, rest[::2], rest[1::2])]
+
+
+def blocks_of(page: Path | Section) -> list[Block]:
+    text = page.text if isinstance(page, Section) else page.read_text("utf-8")
+    if isinstance(page, Path) and page.suffix == ".md":
         return [_markdown_block(found) for found in _MARKDOWN_BLOCK.finditer(text)]
     blocks = []
     for found in _RST_BLOCK.finditer(text):
@@ -107,13 +121,13 @@ def definitions_of(page: Path, words: str) -> str:
     )
 
 
-def program_of(page: Path) -> str:
+def program_of(page: Path | Section) -> str:
     """Return the Python blocks that a reader pastes into one file."""
     blocks = [block for block in blocks_of(page) if not (block.file or block.name)]
     return "\n".join(block.code for block in blocks if block.language == "python")
 
 
-def commands_of(page: Path) -> str:
+def commands_of(page: Path | Section) -> str:
     """Return the commands that a reader pastes into one shell."""
     blocks = [block for block in blocks_of(page) if not (block.file or block.name)]
     text = "".join(block.code for block in blocks if block.language == "bash")
@@ -121,7 +135,7 @@ def commands_of(page: Path) -> str:
     return "".join(line for line in lines if not NOT_RUN.match(line))
 
 
-def save_files(page: Path, folder: Path, addresses: Addresses) -> None:
+def save_files(page: Path | Section, folder: Path, addresses: Addresses) -> None:
     """Save the blocks that have a file name. Several blocks with one name make up one file."""
     for block in blocks_of(page):
         if block.file:
@@ -131,7 +145,9 @@ def save_files(page: Path, folder: Path, addresses: Addresses) -> None:
                 file.write(addresses.put_into(block.code) + "\n")
 
 
-def run_page(page: Path, folder: Path, addresses: Addresses, variables: Mapping[str, str]) -> str:
+def run_page(
+    page: Path | Section, folder: Path, addresses: Addresses, variables: Mapping[str, str]
+) -> str:
     """Run the program and the commands of a page in an empty folder, and return their output."""
     environment = {name: value for name, value in os.environ.items() if "FENCEDLOCK" not in name}
     environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])

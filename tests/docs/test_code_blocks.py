@@ -14,26 +14,31 @@ from tests.docs.pages import (
     DOCS,
     POSTGRESQL_URL,
     Addresses,
+    Section,
     all_pages,
     blocks_of,
     commands_of,
     program_of,
     run_page,
+    sections_of,
 )
 from tests.support.databases import DatabaseServer
 from tests.support.postgresql_servers import any_postgresql
 from tests.support.programs import ROOT
 
 DATABASES = {
-    "docs/fencing/postgresql.rst": "postgresql",
-    "docs/fencing/sqlalchemy.rst": "postgresql",
-    "docs/fencing/django.rst": "postgresql",
-    "docs/howto/django.rst": "postgresql",
-    "docs/fencing/mysql.rst": "mysql",
-    "docs/fencing/mongodb.rst": "mongodb",
-    "docs/fencing/s3.rst": "s3",
+    "docs/fencing/postgresql.rst": ["postgresql"],
+    "docs/fencing/sqlalchemy.rst": ["postgresql"],
+    "docs/fencing/django.rst": ["postgresql"],
+    "docs/howto/django.rst": ["postgresql"],
+    "docs/fencing/mysql.rst": ["mysql"],
+    "docs/fencing/mongodb.rst": ["mongodb"],
+    "docs/fencing/s3.rst": ["s3"],
 }
-"""The pages that tell the reader to have a database server, with an empty database ``shop``."""
+"""The servers that a page or ``page#Section`` asks for, each with an empty database ``shop``."""
+
+BY_SECTION: set[str] = set()
+"""The pages whose reader needs only one section, so that each section has to run on its own."""
 
 pytestmark = pytest.mark.skipif(
     not DOCS.exists(), reason="the documentation is not here: run the tests of a clone"
@@ -56,17 +61,30 @@ def variables_for(kind: str, server: DatabaseServer, home: Path) -> dict[str, st
         )
         return {"HOME": str(home)}
     address = f"127.0.0.1:{server.new_database()['port']}"
+    if kind == "mongodb":
+        return {"MONGODB_URL": f"mongodb://{address}"}
     return {
-        "MONGODB_URL": f"mongodb://{address}",
         "AWS_ENDPOINT_URL": f"http://{address}",
         "AWS_ACCESS_KEY_ID": "test",
         "AWS_SECRET_ACCESS_KEY": "test",
     }
 
 
-@pytest.mark.parametrize(
-    "name", [name_of(page) for page in all_pages() if program_of(page) or commands_of(page)]
-)
+def examples() -> dict[str, Path | Section]:
+    """Return the pages and sections that have something to run, by their names."""
+    found: dict[str, Path | Section] = {}
+    for page in all_pages():
+        if name_of(page) in BY_SECTION:
+            found |= {f"{name_of(page)}#{part.title}": part for part in sections_of(page)}
+        else:
+            found[name_of(page)] = page
+    return {name: page for name, page in found.items() if program_of(page) or commands_of(page)}
+
+
+EXAMPLES = examples()
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
 @pytest.mark.fencedlock("shop")
 def test_the_code_blocks_of_a_page_run(
     name: str,
@@ -75,15 +93,16 @@ def test_the_code_blocks_of_a_page_run(
     short_folder: Path,
     tmp_path: Path,
 ) -> None:
-    page = ROOT / name
+    page = EXAMPLES[name]
     code = "".join(block.code for block in blocks_of(page))
     addresses = Addresses(
         embedded=f"embedded://{tempfile.mkdtemp(prefix='', dir=short_folder)}",
         redis=own_server().url if "redis://localhost" in code else "",
         etcd=own_server("etcd35").url if "etcd://localhost" in code else "",
     )
-    kind = DATABASES.get(name)
-    variables = variables_for(kind, database_server(kind), tmp_path) if kind else {}
+    variables: dict[str, str] = {}
+    for kind in DATABASES.get(name, []):
+        variables |= variables_for(kind, database_server(kind), tmp_path)
     if POSTGRESQL_URL.search(code):
         server = own_server(any_postgresql())
         server.sql("CREATE DATABASE shop")
