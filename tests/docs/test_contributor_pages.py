@@ -27,11 +27,11 @@ def run_block(page: str, name: str, status: int = 0) -> str:
 
 
 def test_the_model_search_visits_the_documented_number_of_states() -> None:
-    assert "8,261 states" in run_block("model/index.rst", "search-a-model")
+    assert "8,261 states" in run_block("faults.rst", "search-a-model")
 
 
 def test_a_search_without_a_rule_prints_the_steps_to_a_violation() -> None:
-    output = run_block("model/index.rst", "print-a-trace", status=1)
+    output = run_block("faults.rst", "print-a-trace", status=1)
     assert "  1. " in output
     assert "the lock is held for a, which is over" in output
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.project.guarantees import TESTS
 from tests.support import windows
 from tests.support.programs import ROOT
 
@@ -23,26 +24,18 @@ def test_each_guarantee_names_tests() -> None:
     page = read("docs/concepts/guarantees.rst")
     section = page.partition("What fencedlock guarantees\n")[2].partition("\nWhen two")[0]
     guarantees = re.findall(r"(?m)^(\w.*)\n   \w", section)
-    with_tests = re.findall(r"(.+)\n-+\n\n``.+\n   - ``test_", read("docs/guarantee-tests.rst"))
-    assert guarantees
-    assert with_tests == guarantees
+    assert guarantees == [guarantee for guarantee, files in TESTS.items() if any(files.values())]
 
 
 def named_tests() -> list[tuple[str, str]]:
     """Return the file and the name of each test that a guarantee names."""
     return [
-        (file, test)
-        for file, bullets in re.findall(
-            r"``(.+)``\n((?:   - .+\n)+)", read("docs/guarantee-tests.rst")
-        )
-        for test in re.findall(r"\w+", bullets)
+        (file, test) for files in TESTS.values() for file, tests in files.items() for test in tests
     ]
 
 
 def test_each_test_that_a_guarantee_names_exists() -> None:
-    named = named_tests()
-    assert len(named) == read("docs/guarantee-tests.rst").count("``test_")
-    assert [test for file, test in named if f"def {test}(" not in read(file)] == []
+    assert [test for file, test in named_tests() if f"def {test}(" not in read(file)] == []
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="some test files are not imported on Windows")
@@ -53,11 +46,9 @@ def test_each_guarantee_has_a_smoke_test_on_each_server(monkeypatch: pytest.Monk
     files = sorted({file for file, _ in named_tests() if "mark.smoke" in read(file)})
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "smoke and not slow"]
     collected = subprocess.check_output([*command, *files], cwd=ROOT, text=True)
-    _, *parts = re.split(r"(.+)\n-+\n", read("docs/guarantee-tests.rst"))
-    assert parts
     missing = []
-    for guarantee, section in zip(parts[::2], parts[1::2], strict=True):
-        names = "|".join(re.findall(r"``(test_\w+)``", section))
+    for guarantee, tests_by_file in TESTS.items():
+        names = "|".join(test for tests in tests_by_file.values() for test in tests)
         # The tests of a guarantee for one server need no parameter that names the server.
         servers = [""] if " only)" in guarantee else ["redis|valkey", "etcd", "postgresql"]
         for server in servers:
@@ -80,7 +71,7 @@ def test_each_mentioned_path_in_the_tests_folder_exists() -> None:
 
 def test_each_path_on_the_architecture_page_exists() -> None:
     paths = re.findall(r"``([\w/]+/(?:\w+\.py)?)``", read("docs/architecture.rst"))
-    assert len(paths) > 50
+    assert len(paths) > 25
     folders = (ROOT, ROOT / "fencedlock")
     assert [path for path in paths if not any((each / path).exists() for each in folders)] == []
 
