@@ -27,7 +27,7 @@ copybutton_exclude = ".linenos, .gp, .go"  # Leave out the prompts and the outpu
 autodoc_member_order = "bysource"
 autodoc_typehints = "signature"
 autoclass_content = "both"
-exclude_patterns = ["_build"]
+exclude_patterns = ["_build", "examples"]
 nitpicky = False
 
 python_maximum_signature_line_length = 72  # longer signatures get one parameter per line

@@ -27,6 +27,16 @@ pytestmark = [
 ]
 
 
+def documented_command(words: str) -> str:
+    """Return the command with these words, from the tutorial or the README of an example."""
+    blocks = [
+        block.code for page in EXAMPLES.glob("*_orders/README.md") for block in blocks_of(page)
+    ]
+    blocks.append(named_block(DOCS / "tutorial.rst", "run-examples"))
+    (command,) = [line for line in "".join(blocks).splitlines() if words in line]
+    return command
+
+
 @pytest.fixture
 def url(short_folder: Path) -> str:
     """An embedded server that no other test uses."""
@@ -35,7 +45,7 @@ def url(short_folder: Path) -> str:
 
 @pytest.fixture
 def run_example(url: str, tmp_path: Path) -> Callable[..., str]:
-    """Runs the command of a page on a copy of the examples, and returns its output."""
+    """Runs a documented command on a copy of the examples, and returns its output."""
     caches = shutil.ignore_patterns(".*", "__pycache__")
     shutil.copytree(EXAMPLES, tmp_path / "docs" / "examples", ignore=caches)
     environment = {
@@ -44,9 +54,8 @@ def run_example(url: str, tmp_path: Path) -> Callable[..., str]:
         if not name.startswith(("FENCEDLOCK_", "PYTEST_"))
     }
 
-    def run(block: str, *options: str, **variables: str) -> str:
-        page = EXAMPLES / f"{block.partition('-')[2]}.rst"
-        python, *arguments = shlex.split(named_block(page, block))
+    def run(words: str, *options: str, **variables: str) -> str:
+        python, *arguments = shlex.split(documented_command(words))
         assert python == "python"
         done = subprocess.run(
             [sys.executable, *arguments, *options],
@@ -64,7 +73,7 @@ def run_example(url: str, tmp_path: Path) -> Callable[..., str]:
 
 
 def test_the_threaded_service_sells_each_seat_once(run_example: Callable[..., str]) -> None:
-    one_process, unprotected, protected = run_example("run-threaded-service").splitlines()
+    one_process, unprotected, protected = run_example("threaded_service").splitlines()
     assert one_process == "threading.RLock, processes=1: sold 10 tickets for 10 seats"
     # The race is likely but not certain, so 10 is allowed too.
     assert re.fullmatch(r"threading.RLock, processes=3: sold 1[012] tickets .*", unprotected)
@@ -72,7 +81,7 @@ def test_the_threaded_service_sells_each_seat_once(run_example: Callable[..., st
 
 
 def test_the_frozen_worker_saves_no_duplicate_number(run_example: Callable[..., str]) -> None:
-    lines = run_example("run-fenced-writes").splitlines()
+    lines = run_example("fenced_writes").splitlines()
     assert lines[0] == "alice: frozen while rendering invoice 1"
     assert lines[-3:] == [
         "alice: write rejected, retrying",
@@ -86,22 +95,22 @@ def test_xdist_workers_share_one_database(
 ) -> None:
     folder = tmp_path / "workers"
     options = [f"--fencedlock-url={url}", f"--basetemp={folder}"]
-    assert " 6 passed" in run_example("run-shared-test-database", *options)
+    assert " 6 passed" in run_example("shared_test_database", *options)
     assert len({path.resolve() for path in folder.rglob("shop.db")}) == 1
 
 
-@pytest.mark.parametrize("block", ["run-django-orders", "pytest-django-orders"])
+@pytest.mark.parametrize("words", ["manage.py test", "-n 2 docs/examples/django_orders"])
 def test_the_django_tests_pass_without_using_the_development_database(
-    block: str, run_example: Callable[..., str], own_server: Callable[..., Any]
+    words: str, run_example: Callable[..., str], own_server: Callable[..., Any]
 ) -> None:
     server = own_server(any_postgresql())
     server.sql("CREATE DATABASE shop ALLOW_CONNECTIONS false")  # The server logs every attempt.
     databases = server.sql("SELECT datname FROM pg_database ORDER BY 1")
     variables = {"PGHOST": "127.0.0.1", "PGPORT": str(server.port), "PGUSER": "postgres"}
 
-    output = run_example(block, **variables)
+    output = run_example(words, **variables)
 
-    assert ("Found 5 test(s)" if block.startswith("run") else " 5 passed in") in output
+    assert ("Found 5 test(s)" if "manage.py" in words else " 5 passed in") in output
     assert server.sql("SELECT datname FROM pg_database ORDER BY 1") == databases
     assert "not currently accepting connections" not in (server.folder / "log").read_text()
 
@@ -112,12 +121,12 @@ def test_the_fastapi_tests_pass_without_using_the_development_database(
     server = own_server(any_postgresql())
     server.sql("CREATE DATABASE shop")
     url = server.url.replace("postgresql:", "postgresql+psycopg:").removesuffix("postgres") + "shop"
-    run_example("migrate-fastapi-orders", DATABASE_URL=url)
+    run_example("alembic.ini upgrade", DATABASE_URL=url)
     # The server now refuses and logs every attempt to use the development database.
     server.sql("ALTER DATABASE shop ALLOW_CONNECTIONS false")
     databases = server.sql("SELECT datname FROM pg_database ORDER BY 1")
 
-    output = run_example("run-fastapi-orders", "-v", DATABASE_URL=url)
+    output = run_example("-n 2 docs/examples/fastapi_orders", "-v", DATABASE_URL=url)
 
     passed = dict(re.findall(r"\[(gw\d)\].* PASSED \S+::(\w+)", output))
     assert passed.keys() == {"gw0", "gw1"}
