@@ -1,4 +1,4 @@
-"""The chart in the README and on the benchmarks page matches the tables in ``docs/speed``."""
+"""The chart on the benchmarks page matches the tables in ``docs/speed``."""
 
 from __future__ import annotations
 

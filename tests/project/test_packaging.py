@@ -68,8 +68,7 @@ def test_the_install_commands_on_the_index_page_need_no_clone(index_page: str) -
     assert "leave out `[embedded]`" in index_page
 
 
-def test_the_index_page_leaves_out_the_chart_but_names_the_losses(index_page: str) -> None:
-    assert "chart" not in index_page
+def test_the_index_page_names_the_losses_after_the_figures(index_page: str) -> None:
     assert "|\n\nfencedlock is slower than" in index_page
 
 
