@@ -1,4 +1,4 @@
-"""The ``get_or_fill`` recipe of ``docs/howto/cache.rst`` keeps working if the lock server fails."""
+"""The recipe ``docs/examples/recipes/cache.py`` keeps working if the lock server fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.docs.pages import DOCS, blocks_of
+from tests.docs.pages import DOCS
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewServer
 from tests.support.servers import LockServer
@@ -26,17 +26,16 @@ SOON_SECONDS = 4
 
 
 class Recipe:
-    """The functions of the page, called by threads or by tasks."""
+    """The functions of the recipe, called by threads or by tasks."""
 
     def __init__(self, server: LockServer, world: str) -> None:
         self.server = server
         self._world = world
-        self._page: dict[str, Any] = {}
-        for block in blocks_of(DOCS / "howto/cache.rst"):
-            if "def get_or_fill" in block.code:
-                exec(block.code.replace("redis://localhost:6379/0", server.url), self._page)
-        self.client: fencedlock.Client = self._page["cache_locks"]
-        self.cache: dict[str, object] = self._page["cache"]
+        self._names: dict[str, Any] = {}
+        code = (DOCS / "examples" / "recipes" / "cache.py").read_text("utf-8")
+        exec(code.replace("redis://localhost:6379/0", server.url), self._names)
+        self.client: fencedlock.Client = self._names["cache_locks"]
+        self.cache: dict[str, object] = self._names["cache"]
         self.fills = 0
         self.returned_at = 0.0
 
@@ -52,7 +51,7 @@ class Recipe:
 
         async def in_tasks() -> list[str]:
             fill = partial(asyncio.to_thread, compute)
-            get = self._page["get_or_fill_async"]
+            get = self._names["get_or_fill_async"]
             values = await asyncio.gather(*[get(key, fill) for key in keys])
             self.returned_at = time.monotonic()
             return values
@@ -61,7 +60,7 @@ class Recipe:
             values = asyncio.run(in_tasks())
         else:
             with ThreadPoolExecutor(len(keys)) as pool:
-                values = list(pool.map(partial(self._page["get_or_fill"], compute=compute), keys))
+                values = list(pool.map(partial(self._names["get_or_fill"], compute=compute), keys))
             self.returned_at = time.monotonic()
         assert values == [self.cache[key] for key in keys] == ["value"] * len(keys)
 

@@ -1,8 +1,9 @@
-"""The lock for a whole workflow in ``docs/howto/handover.rst``."""
+"""The handovers in ``docs/howto/recipes.rst`` and ``docs/examples/recipes/workflow_lock.py``."""
 
 from __future__ import annotations
 
 import json
+import runpy
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 
 import fencedlock
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
-from tests.docs.pages import DOCS, definitions_of
+from tests.docs.pages import DOCS
 from tests.support.fixture_types import ServerOf
 
 pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
@@ -20,9 +21,8 @@ pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is 
 @pytest.fixture
 def recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     monkeypatch.chdir(tmp_path)
-    names: dict[str, Any] = {}
-    exec(definitions_of(DOCS / "howto" / "handover.rst", "def begin("), names)
-    return SimpleNamespace(**names)
+    path = DOCS / "examples" / "recipes" / "workflow_lock.py"
+    return SimpleNamespace(**runpy.run_path(str(path)))
 
 
 def test_repeated_and_late_steps_do_not_disturb_the_next_workflow(
@@ -68,3 +68,14 @@ def test_finish_does_not_end_an_open_transaction_on_postgresql(
                 for workflow in workflows * 2:
                     recipe.finish(workflow)
         assert db.execute("SELECT step FROM results ORDER BY step").fetchall() == [(1,), (2,)]
+
+
+def test_the_locks_of_a_multilock_can_be_handed_over_one_at_a_time(name: str) -> None:
+    with fencedlock.configure("memory://", namespace=name) as client:
+        locks = [fencedlock.Lock("alice"), fencedlock.Lock("bob")]
+        with fencedlock.MultiLock(locks) as tokens:
+            secrets = [lock.detach(ttl=60) for lock in locks]
+        for token, secret in zip(tokens, secrets, strict=True):
+            with fencedlock.Lock(token.lock).attaching(secret) as attached:
+                assert attached == token
+            assert not client.inspect(token.lock).locked

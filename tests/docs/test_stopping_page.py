@@ -1,4 +1,4 @@
-"""The recipes of ``docs/howto/stopping.rst``, with the jobs in other processes."""
+"""The recipes ``docs/examples/recipes/stopping*.py``, with the jobs in other processes."""
 
 from __future__ import annotations
 
@@ -13,20 +13,21 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.docs.pages import DOCS, definitions_of
+from tests.docs.pages import DOCS
 from tests.support.fixture_types import ServerOf
 from tests.support.programs import Program
 from tests.support.waiting import eventually, is_free
 
-PAGE = DOCS / "howto" / "stopping.rst"
+FOLDER = DOCS / "examples" / "recipes"
 
-pytestmark = pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here")
+pytestmark = pytest.mark.skipif(not FOLDER.exists(), reason="the documentation is not here")
 
 # A job prints "working", and waits for a line. After "finish", it ends. After "go on", it works
 # until it is stopped. The job of a task also has a cleanup, which waits for another line.
 JOBS = {
     "thread": """
 import sys
+import fencedlock
 
 def steps():
     yield lambda token: print("working", flush=True)
@@ -41,6 +42,7 @@ print(run_job(sys.argv[2], steps()), flush=True)
 """,
     "task": """
 import sys
+import fencedlock
 
 async def work(token):
     print("working", flush=True)
@@ -55,7 +57,7 @@ fencedlock.configure(sys.argv[1])
 print(asyncio.run(run_job(sys.argv[2], work)), flush=True)
 """,
 }
-RECIPES = {"thread": "def run_job(name, steps)", "task": "def run_job(name, work)"}
+RECIPES = {"thread": FOLDER / "stopping.py", "task": FOLDER / "stopping_asyncio.py"}
 
 
 @pytest.fixture(params=JOBS)
@@ -76,7 +78,7 @@ def client(url: str) -> Iterator[fencedlock.Client]:
 
 @pytest.fixture
 def start_job(kind: str, url: str, name: str, tmp_path: Path) -> Iterator[Callable[[], Program]]:
-    code = definitions_of(PAGE, RECIPES[kind]) + JOBS[kind]
+    code = RECIPES[kind].read_text("utf-8") + JOBS[kind]
 
     def start() -> Program:
         job = Program(sys.executable, "-c", code, url, name, folder=tmp_path)
@@ -90,7 +92,7 @@ def start_job(kind: str, url: str, name: str, tmp_path: Path) -> Iterator[Callab
 @pytest.fixture
 def stop_job(kind: str, name: str, client: fencedlock.Client) -> Callable[..., None]:
     recipe: dict[str, Any] = {}
-    exec(definitions_of(PAGE, RECIPES[kind]), recipe)
+    exec(RECIPES[kind].read_text("utf-8"), recipe)
 
     def stop(*arguments: object, **options: object) -> None:
         if coroutine := recipe["stop_job"](name, *arguments, **options):

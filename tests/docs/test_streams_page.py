@@ -1,4 +1,4 @@
-"""``ClosingResponse`` of ``docs/howto/streams.rst``, in uvicorn, with clients that disconnect.
+"""The recipes ``docs/examples/recipes/streaming*.py``, with clients that disconnect.
 
 ``pytest -s tests/docs/test_streams_page.py`` shows how soon the permits are free.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -16,19 +17,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, named_block
+from tests.docs.pages import DOCS, TIMEOUT_SECONDS
 from tests.support.fixture_types import Connect, NewServer
 from tests.support.programs import ROOT
 from tests.support.servers import LockServer, free_port
 from tests.support.waiting import eventually, is_free
 
-PAGE = DOCS / "howto" / "streams.rst"
+FOLDER = DOCS / "examples" / "recipes"
 REQUESTS = 200
 WORKERS = 2
 PERMITS = 4
 
 pytest.importorskip("fastapi", reason="fastapi is not installed")
-pytestmark = pytest.mark.skipif(not PAGE.exists(), reason="the documentation is not here")
+pytestmark = pytest.mark.skipif(not FOLDER.exists(), reason="the documentation is not here")
 
 APP = f"""
 import asyncio, contextlib, gc, os, time
@@ -71,6 +72,59 @@ async def stream(form: str, count: int):
     return ClosingResponse(globals()[form](count))
 """
 
+ENDPOINTS = """
+import fencedlock
+from fastapi.testclient import TestClient
+from streaming_app import app
+
+fencedlock.configure("memory://")
+print(TestClient(app).get("/shout?prompt=hi").text)
+print(TestClient(app).get("/spell?word=hi").text)
+with fencedlock.Semaphore("llm", 2).permit(2):
+    print(TestClient(app).get("/spell?word=hi").status_code)
+"""
+
+DJANGO = """
+import asyncio, django.conf, fencedlock, fencedlock.asyncio
+from streaming_django import ClosingHttpResponse
+
+django.conf.settings.configure()
+fencedlock.configure("memory://")
+
+@fencedlock.exclusive("export")
+async def rows():
+    while True:
+        yield "row"
+
+async def main():
+    response = ClosingHttpResponse(rows())
+    parts = aiter(response)
+    print((await anext(parts)).decode(), await fencedlock.asyncio.Lock("export").locked())
+    await parts.aclose()  # as Django does after a disconnect
+    print(await fencedlock.asyncio.Lock("export").locked())
+
+asyncio.run(main())
+"""
+
+
+def output_of(program: str) -> list[str]:
+    """Run a program that imports the recipes, and return the words that it prints."""
+    return subprocess.check_output(
+        [sys.executable, "-B", "-c", program],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(FOLDER), str(ROOT)])},
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+    ).split()
+
+
+def test_the_endpoints_stream_and_the_dependency_turns_a_timeout_into_429() -> None:
+    assert output_of(ENDPOINTS) == ["HI", "h.i.", "429"]
+
+
+def test_the_django_response_releases_the_lock_of_an_unfinished_stream() -> None:
+    pytest.importorskip("django", reason="Django is not installed")
+    assert output_of(DJANGO) == ["row", "True", "False"]
+
 
 @pytest.fixture
 def lock_server(new_server: NewServer) -> LockServer:
@@ -81,7 +135,7 @@ def lock_server(new_server: NewServer) -> LockServer:
 @pytest.fixture
 def port(lock_server: LockServer, tmp_path: Path) -> Iterator[int]:
     """Runs the application, and checks afterwards that it has logged no exception."""
-    (tmp_path / "streaming.py").write_text(named_block(PAGE, "streams-response"))
+    shutil.copy(FOLDER / "streaming.py", tmp_path)
     (tmp_path / "service.py").write_text(APP)
     port, log = free_port(), tmp_path / "log"
     options = f"--port {port} --workers {WORKERS} --no-access-log --timeout-graceful-shutdown 5"

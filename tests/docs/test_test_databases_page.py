@@ -1,4 +1,4 @@
-"""The recipes of ``docs/howto/test-databases.rst``, in real projects on a real PostgreSQL."""
+"""The recipes ``docs/examples/recipes/clone_*.py``, in real projects on a real PostgreSQL."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.docs.pages import DOCS, named_block
+from tests.docs.pages import DOCS
 from tests.support.migrations import URL, write_alembic_project, write_django_project
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.programs import kill_group
@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
 
-PAGE = DOCS / "howto" / "test-databases.rst"
+FOLDER = DOCS / "examples" / "recipes"
 
 LAST_MIGRATION = """
 def migrate(database):
@@ -85,9 +85,10 @@ class Project:
         self.suite = suite
         self.folder = suite.folder
         self.server = server
-        code = named_block(PAGE, recipe).replace("postgresql+psycopg://localhost/shop", URL)
+        code = (FOLDER / f"{recipe}.py").read_text("utf-8")
+        code = code.replace("postgresql+psycopg://localhost/shop", URL)
         (self.folder / "conftest.py").write_text(code)
-        if recipe == "clone-django":
+        if recipe == "clone_django":
             write_django_project(self.folder, tables=1)
             self.append("settings.py", "import fencedlock; fencedlock.configure('django://')")
             self.append("app0/migrations/last.py", HEAD + LAST_MIGRATION + DJANGO_MIGRATION)
@@ -137,7 +138,7 @@ class Project:
         return sorted(name for (name,) in rows)
 
 
-@pytest.fixture(params=["clone-django", "clone-alembic"])
+@pytest.fixture(params=["clone_django", "clone_alembic"])
 def project(
     request: pytest.FixtureRequest,
     suite: Suite,
@@ -153,8 +154,8 @@ def project(
     return Project(suite, server, request.param)
 
 
-only_django = pytest.mark.parametrize("project", ["clone-django"], indirect=True)
-only_alembic = pytest.mark.parametrize("project", ["clone-alembic"], indirect=True)
+only_django = pytest.mark.parametrize("project", ["clone_django"], indirect=True)
+only_alembic = pytest.mark.parametrize("project", ["clone_alembic"], indirect=True)
 
 
 def test_one_worker_migrates_and_each_worker_gets_a_clone(project: Project) -> None:

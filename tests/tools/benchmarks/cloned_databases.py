@@ -1,6 +1,6 @@
 """``python -m tests.tools.benchmarks.cloned_databases`` times the recipes for test databases.
 
-Each recipe of ``docs/howto/test-databases.rst`` takes turns with the usual set-up, in which each
+Each recipe ``docs/examples/recipes/clone_*.py`` takes turns with the usual set-up, in which each
 worker migrates. Each of the four workers runs one trivial test. CPU times are the sum of pytest,
 its workers, PostgreSQL and the lock server.
 
@@ -31,7 +31,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.docs.pages import DOCS, named_block
+from tests.docs.pages import DOCS
 from tests.support.migrations import (
     MIGRATIONS_PER_TABLE,
     URL,
@@ -101,12 +101,12 @@ def write_wagtail_project(folder: Path, _tables: int) -> None:
 
 
 DJANGO = Stack(
-    "Django", write_django_project, "clone-django", "", DJANGO_TEST, ["-pdjango", "--ds=settings"]
+    "Django", write_django_project, "clone_django", "", DJANGO_TEST, ["-pdjango", "--ds=settings"]
 )
 STACKS = {
     "django": DJANGO,
     "alembic": Stack(
-        "Alembic", write_alembic_project, "clone-alembic", USUAL_ALEMBIC, ALEMBIC_TEST, []
+        "Alembic", write_alembic_project, "clone_alembic", USUAL_ALEMBIC, ALEMBIC_TEST, []
     ),
     "wagtail": DJANGO._replace(title="Wagtail", write_project=write_wagtail_project),
 }
@@ -156,7 +156,7 @@ def compare(
     runner: Runner, stack: Stack, folder: Path, tables: int, rounds: int
 ) -> list[list[str]]:
     """Return the rows for one recipe."""
-    recipe = named_block(DOCS / "howto" / "test-databases.rst", stack.recipe)
+    recipe = (DOCS / "examples" / "recipes" / f"{stack.recipe}.py").read_text("utf-8")
     conftests = {
         "recipe": recipe.replace("postgresql+psycopg://localhost/shop", URL),
         "usual": stack.usual_conftest,
