@@ -50,6 +50,7 @@ def url(own_server: Callable[..., LockServer]) -> str:
 @pytest.fixture
 def start(tmp_path: Path, url: str) -> Iterator[Start]:
     """A function that starts a command in a folder that has the files of all these pages."""
+    shutil.copytree(DOCS / "examples" / "kubernetes", tmp_path, dirs_exist_ok=True)
     for page in PAGES.glob("*.rst"):
         save_files(page, tmp_path, Addresses("", url, ""))
     started: list[Program] = []
@@ -181,6 +182,18 @@ def test_the_uwsgi_configuration_serves_a_request(start: Start, tmp_path: Path) 
     configuration.write_text(configuration.read_text().replace(":8000", f":{port}"))
     server = start(find_uwsgi(), "uwsgi.ini", "--virtualenv", sys.prefix, "--pythonpath", str(ROOT))
     assert get(port, "/").startswith(b"built the report"), server.errors
+
+
+@pytest.mark.parametrize(
+    ("file", "output"),
+    [("greenlets.py", "False"), ("initializer.py", "done"), ("handler.py", "saved")],
+)
+def test_the_programs_for_greenlets_workers_and_signal_handlers_run(
+    start: Start, file: str, output: str
+) -> None:
+    program = start("python", file)
+    program.expect(output)
+    program.end()
 
 
 def test_the_doctor_finds_no_error(start: Start, url: str) -> None:
