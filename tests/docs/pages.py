@@ -55,7 +55,7 @@ class Block(NamedTuple):
 
 
 class Section(NamedTuple):
-    """The part of a page from one main heading to the next."""
+    """The introduction of a page, followed by the text under one of its main headings."""
 
     title: str
     text: str
@@ -83,13 +83,16 @@ def all_pages() -> list[Path]:
 
 
 def sections_of(page: Path) -> list[Section]:
-    """Split a page at the headings that are underlined with hyphens. The first has no title."""
-    introduction, *rest = re.split(r"(?m)^(\S.*)\n-{3,}$", page.read_text("utf-8"))
-    return [Section("", introduction), *map(Section, rest[::2], rest[1::2])]
+    """Split a page at the headings that are underlined with hyphens."""
+    introduction, *rest = re.split(r"(?m)^(\S.*)\n-{2,}$", page.read_text("utf-8"))
+    pairs = zip(rest[::2], rest[1::2], strict=True)
+    return [Section(title, introduction + text) for title, text in pairs]
 
 
 def blocks_of(page: Path | Section) -> list[Block]:
     text = page.text if isinstance(page, Section) else page.read_text("utf-8")
+    if isinstance(page, Path) and page.suffix == ".py":
+        return [Block("python", text)]
     if isinstance(page, Path) and page.suffix == ".md":
         return [_markdown_block(found) for found in _MARKDOWN_BLOCK.finditer(text)]
     blocks = []

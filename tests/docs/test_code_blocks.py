@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -27,18 +28,23 @@ from tests.support.postgresql_servers import any_postgresql
 from tests.support.programs import ROOT
 
 DATABASES = {
-    "docs/fencing/postgresql.rst": ["postgresql"],
-    "docs/fencing/sqlalchemy.rst": ["postgresql"],
-    "docs/fencing/django.rst": ["postgresql"],
+    "docs/examples/fences/mysql_snapshots.py": ["mysql"],
+    "docs/examples/fences/postgresql_table.py": ["postgresql"],
+    "docs/fencing/sql.rst#SQLAlchemy": ["postgresql"],
     "docs/howto/django.rst": ["postgresql"],
-    "docs/fencing/mysql.rst": ["mysql"],
-    "docs/fencing/mongodb.rst": ["mongodb"],
-    "docs/fencing/s3.rst": ["s3"],
+    "docs/fencing/sql.rst#MySQL and MariaDB": ["mysql"],
+    "docs/fencing/other-stores.rst#MongoDB": ["mongodb"],
+    "docs/fencing/other-stores.rst#S3": ["s3"],
 }
 """The servers that a page or ``page#Section`` asks for, each with an empty database ``shop``."""
 
-BY_SECTION: set[str] = set()
+BY_SECTION = {"docs/fencing/sql.rst", "docs/fencing/other-stores.rst"}
 """The pages whose reader needs only one section, so that each section has to run on its own."""
+
+FENCE_PROGRAMS = DOCS / "examples" / "fences"
+"""The programs that the pages about fences offer for download."""
+
+SQLALCHEMY_TESTS = FENCE_PROGRAMS / "sqlalchemy_tests.py"
 
 pytestmark = pytest.mark.skipif(
     not DOCS.exists(), reason="the documentation is not here: run the tests of a clone"
@@ -71,9 +77,9 @@ def variables_for(kind: str, server: DatabaseServer, home: Path) -> dict[str, st
 
 
 def examples() -> dict[str, Path | Section]:
-    """Return the pages and sections that have something to run, by their names."""
+    """Return the pages, sections and programs that have something to run, by their names."""
     found: dict[str, Path | Section] = {}
-    for page in all_pages():
+    for page in all_pages() + sorted(set(FENCE_PROGRAMS.glob("*.py")) - {SQLALCHEMY_TESTS}):
         if name_of(page) in BY_SECTION:
             found |= {f"{name_of(page)}#{part.title}": part for part in sections_of(page)}
         else:
@@ -113,6 +119,16 @@ def test_the_code_blocks_of_a_page_run(
     # A line such as ``print(balance)  # prints: 70`` states the expected output.
     for promised in re.findall(r"# prints: (.*)", program_of(page)):
         assert promised in output.splitlines(), output
+
+
+@pytest.mark.fencedlock("shop")
+def test_the_example_of_a_test_with_sqlalchemy_passes(
+    database_server: Callable[[str], DatabaseServer], tmp_path: Path
+) -> None:
+    shutil.copy(SQLALCHEMY_TESTS, tmp_path)
+    command = Section("", f".. code-block:: bash\n\n   python -m pytest {SQLALCHEMY_TESTS.name}\n")
+    variables = variables_for("postgresql", database_server("postgresql"), tmp_path)
+    assert "1 passed" in run_page(command, tmp_path, Addresses("", "", ""), variables)
 
 
 @pytest.mark.parametrize("name", [name_of(page) for page in all_pages()])

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is 
 
 @pytest.mark.slow
 def test_the_fenced_transaction_writes(etcd_server: EtcdServer) -> None:
-    code = named_block(DOCS / "fencing" / "etcd.rst", "etcd3-transaction")
+    code = named_block(DOCS / "fencing" / "other-stores.rst", "etcd3-transaction")
     example: dict[str, Any] = {}
     with ready_client(etcd_server) as etcd:
         etcd.put("config/version", "7")
