@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,7 +17,7 @@ import httpx
 import pytest
 
 import fencedlock
-from tests.docs.pages import DOCS, Addresses, named_block, save_files
+from tests.docs.pages import DOCS, Addresses, named_block, program_of
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.programs import ROOT
 from tests.support.servers import free_port
@@ -48,6 +49,14 @@ def add_one(order_id: int, session: Transaction, token: Token):
     order.total += 1
     event.listen(session, "after_commit", lambda _: provider(is_held(token)))
     return order.total
+"""
+
+CALL_THE_FLASK_VIEW = """
+http = app.test_client()
+assert http.post("/orders/7/pay").json == {"status": "paid"}
+with fencedlock.Lock("orders/7"):
+    busy = http.post("/orders/7/pay")
+assert (busy.status_code, busy.headers["Retry-After"]) == (423, "1")
 """
 
 pytest.importorskip("fastapi", reason="fastapi is not installed")
@@ -118,8 +127,9 @@ def module(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Path:
     """The file of one service, with its tables and with a provider that records the charges."""
-    monkeypatch.delenv("DATABASE_URL", raising=False)
-    save_files(PAGE, tmp_path, Addresses("", "", "", postgresql=server.url))
+    monkeypatch.setenv("DATABASE_URL", server.url.replace("://", "+psycopg://"))
+    for example in (DOCS / "examples" / "fastapi_shop").glob("*.py"):
+        shutil.copy(example, tmp_path)
     subprocess.run([sys.executable, "common.py"], cwd=tmp_path, check=True)
     file: Path = tmp_path / request.param
     call = "await asyncio.to_thread(provider, " if "async" in file.name else "provider("
@@ -235,3 +245,9 @@ def test_the_committing_dependency_loses_no_update_even_without_its_check(
         totals = threads.map(lambda _: service.pay().json(), range(16))
         assert sorted(totals) == list(range(31, 47))
     assert charges(module.parent) == ["True"] * 16  # Each commit happened under its lock.
+
+
+def test_the_flask_view_responds_with_423_while_its_lock_is_busy() -> None:
+    pytest.importorskip("flask")
+    code = Addresses("memory://", "", "").put_into(program_of(PAGE)) + CALL_THE_FLASK_VIEW
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
