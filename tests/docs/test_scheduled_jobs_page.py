@@ -1,4 +1,4 @@
-"""The order of the decorators in ``docs/howto/scheduled-jobs.rst`` loses no update."""
+"""The decorators work with Django and Celery as ``docs/howto/scheduled-jobs.rst`` says."""
 
 from __future__ import annotations
 
@@ -47,6 +47,37 @@ with ThreadPoolExecutor(4) as threads:
 assert Account.objects.get().balance == 60
 """
 
+CELERY_TASKS = """
+import celery, fencedlock
+
+fencedlock.configure("memory://")
+app = celery.Celery("shop")
+
+@app.task
+@fencedlock.limited("pdf-renderer", 3, busy="retry")
+def render_invoice(invoice_id):
+    return f"invoice-{invoice_id}.pdf"
+
+@app.task
+@fencedlock.exclusive("accounts/{account_id}", busy="retry")
+def add_interest(account_id):
+    return fencedlock.assert_held(f"accounts/{account_id}").lock
+
+@app.task
+def ship(order_id, secret):
+    with fencedlock.Lock(f"orders/{order_id}").attaching(secret, or_acquire_within=60) as token:
+        return int(token)
+
+assert render_invoice.apply([42]).get() == "invoice-42.pdf"
+assert add_interest.apply(["a"]).get() == "accounts/a"
+
+lock = fencedlock.Lock("orders/7")
+with lock.within(2) as token:
+    secret = lock.detach(ttl=60)
+    assert ship.apply([7, secret]).get() == int(token)
+assert ship.apply([7, secret]).get() > int(token)  # a second delivery acquires the lock anew
+"""
+
 
 def test_concurrent_jobs_commit_under_their_lock(
     database_server: Callable[[str], DatabaseServer],
@@ -57,3 +88,8 @@ def test_concurrent_jobs_commit_under_their_lock(
     arguments = [database["dbname"], database["user"], database["host"]]
     command = [sys.executable, "-c", PROJECT + job + JOBS, *arguments]
     subprocess.run(command, check=True, timeout=TIMEOUT_SECONDS)
+
+
+def test_celery_tasks_can_be_limited_get_their_token_and_take_over_a_lock() -> None:
+    pytest.importorskip("celery")
+    subprocess.run([sys.executable, "-c", CELERY_TASKS], check=True, timeout=TIMEOUT_SECONDS)

@@ -106,7 +106,7 @@ def test_a_standby_celery_beat_does_not_repeat_a_daily_task(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    code = CELERY_APP + named_block(PAGES / "celery.rst", settings)
+    code = CELERY_APP + named_block(PAGES / "scheduled-jobs.rst", settings)
     (tmp_path / "shop.py").write_text(code.replace("redis://localhost:6379/0", server.url))
     if settings == "beat-in-database":
         pytest.importorskip("django_celery_beat")
