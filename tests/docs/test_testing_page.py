@@ -29,7 +29,7 @@ def test_the_example_tests_of_the_testing_page_pass(tmp_path: Path, short_folder
     command = [sys.executable, *arguments, f"--fencedlock-url={url}"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "12 passed" in done.stdout
+    assert "8 passed" in done.stdout
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Marked tests under the plugins in the table of ``docs/howto/testing.rst``.
+"""Marked tests under the plugins in the table :data:`ROWS`.
 
 ``tox run -e pytest-plugins`` installs the versions in that table. A row is skipped elsewhere,
 unless its plugin is installed.
@@ -14,11 +14,8 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.docs.pages import DOCS
+from tests.support.programs import ROOT
 from tests.support.suites import Suite
-
-if not DOCS.exists():
-    pytest.skip("the documentation is not here", allow_module_level=True)
 
 
 class Row(NamedTuple):
@@ -29,10 +26,27 @@ class Row(NamedTuple):
     result: str
 
 
-def rows() -> list[Row]:
-    page = (DOCS / "howto" / "testing.rst").read_text()
-    pattern = r"\* - (\S+)\n +- ([\d.]+)\n +- ``(.+)``\n +- (.+)"
-    return [Row(*cells) for cells in re.findall(pattern, page)]
+ROWS = [
+    Row("pytest-xdist", "3.9.0", "--dist=load", "take turns"),
+    Row("pytest-xdist", "3.9.0", "--dist=loadscope", "take turns"),
+    Row("pytest-xdist", "3.9.0", "--dist=loadfile", "take turns"),
+    Row("pytest-xdist", "3.9.0", "--dist=loadgroup", "take turns"),
+    Row("pytest-xdist", "3.9.0", "--dist=worksteal", "take turns"),
+    Row("pytest-xdist", "3.9.0", "--dist=each", "take turns"),
+    Row("pytest-rerunfailures", "16.7", "--reruns=1", "take turns"),
+    Row("pytest-timeout", "2.4.0", "--timeout=120", "take turns"),
+    Row("pytest-randomly", "5.1.0", "--randomly-seed=1", "take turns"),
+    Row("pytest-asyncio", "1.5.0", "@pytest.mark.asyncio", "take turns"),
+    Row("anyio", "4.17.0", "@pytest.mark.anyio", "take turns"),
+    Row("pytest-django", "4.14.0", "@pytest.mark.django_db", "take turns"),
+    Row("pytest-cov", "7.1.0", "--cov", "take turns"),
+    Row("pytest-forked", "1.7.5", "--forked", "take turns"),
+    Row(
+        "pytest-asyncio-concurrent", "0.5.2", '@pytest.mark.asyncio_concurrent(group="all")', "fail"
+    ),
+    Row("pytest-asyncio-cooperative", "0.40.0", "@pytest.mark.asyncio_cooperative", "fail"),
+    Row("pytest-threadpool", "0.4.0", "--threadpool=2", "fail"),
+]
 
 
 def options_to_load(plugin: str) -> str:
@@ -107,7 +121,7 @@ def options_of(row: Row) -> str:
 
 
 def with_result(result: str) -> pytest.MarkDecorator:
-    found = [row for row in rows() if row.result == result]
+    found = [row for row in ROWS if row.result == result]
     return pytest.mark.parametrize("row", found, ids=[f"{row.plugin} {row.usage}" for row in found])
 
 
@@ -192,9 +206,10 @@ def test_a_forked_test_neither_hides_a_loss_nor_ends_a_shared_fixture(suite: Sui
     assert suite.notes() == ["forked", "last", "down"]
 
 
+@pytest.mark.skipif(not (ROOT / "tox.ini").exists(), reason="tox.ini is not here")
 def test_the_release_checks_install_the_versions_in_the_table() -> None:
     tox = configparser.ConfigParser()
-    tox.read(DOCS.parent / "tox.ini")
+    tox.read(ROOT / "tox.ini")
     pinned = set(tox["testenv:pytest-plugins"]["deps"].split()) - {"pytest==9.0.2", "django>=5.2"}
-    assert {f"{row.plugin}=={row.version}" for row in rows()} == pinned
-    assert {row.result for row in rows()} == {"take turns", "fail"}
+    assert {f"{row.plugin}=={row.version}" for row in ROWS} == pinned
+    assert {row.result for row in ROWS} == {"take turns", "fail"}
