@@ -1,12 +1,16 @@
-"""The tables for filelock and ``fcntl.flock`` in ``docs/howto/migrating.rst``.
+"""The steps of ``docs/howto/migrating.rst``, and its tables for filelock and ``fcntl.flock``.
 
-The tests run the code in the tables' cells, with the real library on the left side.
+The tables' tests run the code in the cells, with the real library on the left side.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -16,10 +20,30 @@ import filelock
 import pytest
 
 import fencedlock
-from tests.docs.pages import DOCS
+from fencedlock.compat import redis_py
+from tests.docs.pages import DOCS, TIMEOUT_SECONDS
 from tests.support.fixture_types import Connect
+from tests.support.servers import RedisServer
 
 pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
+
+INNER_ATOMIC = """
+import contextlib, fencedlock
+from django.conf import settings
+from django.db import connection, transaction
+
+fencedlock.configure("memory://")
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(DATABASES={"default": database})
+cursor = connection.cursor()
+cursor.execute("CREATE TABLE payments (amount INTEGER)")
+
+with transaction.atomic():
+    with contextlib.suppress(ValueError), fencedlock.RLock("orders/42"), transaction.atomic():
+        cursor.execute("INSERT INTO payments VALUES (30)")
+        raise ValueError
+assert cursor.execute("SELECT count(*) FROM payments").fetchone() == (0,)
+"""
 
 
 @pytest.fixture
@@ -133,3 +157,42 @@ def test_hosts_with_different_lock_files_get_the_same_lock(call: str, table: str
         for tmpdir in ("/tmp", "/var/tmp")
     }
     assert len(names) == 1
+
+
+def test_a_worker_with_both_locks_excludes_the_others_and_its_token_fits_between_theirs(
+    own_server: Callable[..., RedisServer], connect: Connect
+) -> None:
+    server = own_server()
+    client = connect(server.url)
+    with server.client() as redis:
+        drop_in = redis.lock("orders/42", timeout=60, lock_class=redis_py.Lock)
+        with drop_in:
+            before = drop_in.fencing_token
+        with drop_in, fencedlock.Lock("orders/42", client=client) as token:
+            assert not redis.lock("orders/42").acquire(blocking=False)
+            assert not fencedlock.Lock("orders/42", client=client).acquire(blocking=False)
+        with drop_in:
+            assert before < token < drop_in.fencing_token
+
+
+def test_a_loop_around_a_condition_sees_a_change_without_a_notification(
+    client: fencedlock.Client,
+) -> None:
+    condition = threading.Condition(fencedlock.RLock("jobs", client=client))
+    jobs = []
+
+    def produce() -> None:
+        with fencedlock.RLock("jobs", client=client):
+            jobs.append("resize")
+
+    with ThreadPoolExecutor(1) as other_thread, condition:
+        before = fencedlock.assert_held("jobs")
+        other_thread.submit(produce)
+        while not jobs:
+            condition.wait(timeout=0.01)
+        assert fencedlock.assert_held("jobs") > before
+
+
+def test_an_inner_atomic_rolls_back_the_writes_of_a_locked_block() -> None:
+    pytest.importorskip("django")
+    subprocess.run([sys.executable, "-c", INNER_ATOMIC], check=True, timeout=TIMEOUT_SECONDS)
