@@ -60,7 +60,7 @@ def limited(
     Each call holds one :term:`permit` of a :class:`Semaphore` while the function runs.
 
     A generator or an asynchronous generator holds its permit from the request for its first item
-    until it is exhausted, closed or garbage-collected. See :doc:`/howto/streams`.
+    until it is exhausted, closed or garbage-collected. See :ref:`streams`.
 
     A nested call in the same thread or task reuses the permit of the outer call. A nested call in
     another thread or task needs its own permit. This can deadlock: outer calls may hold all the

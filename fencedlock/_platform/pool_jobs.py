@@ -9,7 +9,10 @@ import sys
 from types import FrameType
 
 _POOLS = frozenset({"concurrent.futures.thread", "twisted.python.threadpool"})
-"""The modules that enter a new frame for each job."""
+"""The modules that enter a new frame for each job.
+
+If one is renamed, its jobs can reenter an ``RLock`` that an earlier job has left held.
+"""
 
 
 def running_job(own_frames: int = 0) -> FrameType | None:

@@ -64,7 +64,7 @@ def runs_django_tests() -> bool:
 def _was_forked_before_import() -> bool:
     """Return True in a worker such as gunicorn's, which imports the application. Needs Linux."""
     if sys.platform != "linux":
-        return False  # Under Wine, /proc/self exists, but describes Wine's server.
+        return False
     try:
         return bool(process_status("self").flags & _PF_FORKNOEXEC)
     except (OSError, LookupError, ValueError) as error:

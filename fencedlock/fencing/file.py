@@ -38,7 +38,7 @@ class FileFence:
 
     The fence stores the highest token in a second file, whose name ends in ``.fence``. A write
     follows symbolic links. It keeps the file's mode, and its owner and group where the process may
-    set them. The fence is thread-safe. See :doc:`/fencing/files` for the limits.
+    set them. The fence is thread-safe. See :ref:`fence-files` for the limits.
 
     Args:
         path: The path of the file. The file need not exist, but its folder must. A relative path

@@ -46,8 +46,16 @@ class Panel(NamedTuple):
 
 
 PANELS = (
-    Panel("50 threads,\na lock each", "locks per second", "busy-threads", "Turns per second", True),
-    Panel("32 processes,\none lock", "locks per second", "busy-hot", "Turns per second", True),
+    Panel(
+        "50 threads,\na lock each",
+        "locks per second",
+        "busy-threads",
+        "Acquisitions per second",
+        True,
+    ),
+    Panel(
+        "32 processes,\none lock", "locks per second", "busy-hot", "Acquisitions per second", True
+    ),
     Panel("32 processes,\none lock", "longest wait, ms", "busy-hot", "Longest wait, ms", False),
     Panel("1 thread,\na reused lock", "acquire + release, µs", "overview", "Free lock, µs", False),
 )

@@ -13,14 +13,12 @@ import os
 import threading
 import time
 from multiprocessing.connection import Connection
-from pathlib import Path
 
 import psutil
 import redis
 
 import fencedlock
 from tests.tools.benchmarks.cpu import exact_cpu_seconds
-from tests.tools.benchmarks.runs import describe_run
 from tests.tools.benchmarks.servers import new_server
 from tests.tools.benchmarks.tables import Table
 
@@ -115,15 +113,10 @@ def main() -> None:
         metavar="COUNT",
         help="numbers of locks (default: %(default)s)",
     )
-    parser.add_argument("--report", type=Path, help="a folder for the table, as CSV")
     options = parser.parse_args()
     with new_server("redis") as server:
         table = measure(server.port, server.process.pid, options.counts)
     table.show()
-    if options.report:
-        table.save(options.report)
-        command = [*parser.prog.split(), *map(str, options.counts), "--report", "docs/speed"]
-        (options.report / "holds-run.txt").write_text(describe_run(command, ["redis"]))
 
 
 if __name__ == "__main__":

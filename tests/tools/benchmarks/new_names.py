@@ -23,7 +23,7 @@ from tests.support.programs import ROOT
 from tests.tools.benchmarks import redis_memory
 from tests.tools.benchmarks.cpu import cpu_with_children, exact_cpu_seconds, on_one_cpu
 from tests.tools.benchmarks.peers import installed
-from tests.tools.benchmarks.runs import describe_run
+from tests.tools.benchmarks.runs import publish
 from tests.tools.benchmarks.servers import new_postgresql, new_server
 from tests.tools.benchmarks.tables import Table, median_cell, ratio
 from tests.tools.benchmarks.turns import Worker, label_of
@@ -258,14 +258,8 @@ def main() -> None:
     tables = measure(options, other)
     for table in tables:
         table.show()
-    if options.report:
-        tables[0].save(options.report)  # Only the comparison with other locks is published.
-        command = [*parser.prog.split(), *options.parts, "--rounds", str(options.rounds)]
-        command += ["--seconds", f"{options.seconds:g}"]
-        command += ["--hiredis", "FOLDER"] if options.hiredis else []
-        command += ["--report", "docs/speed"]
-        description = describe_run(command, ["redis"])
-        (options.report / "new-names-run.txt").write_text(description)
+    if options.report:  # Only the comparison with other locks is published.
+        publish(tables[0], options.report, ["redis"])
 
 
 if __name__ == "__main__":

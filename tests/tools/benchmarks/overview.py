@@ -118,7 +118,7 @@ def main() -> None:
     table = measure(options.rounds, options.seconds)
     table.show()
     if options.report:
-        publish(table, parser.prog, options, ["redis", "etcd", "postgresql"])
+        publish(table, options.report, ["redis", "etcd", "postgresql"])
 
 
 if __name__ == "__main__":

@@ -11,7 +11,6 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import redis.asyncio
 
@@ -19,7 +18,6 @@ import fencedlock.asyncio
 from tests.support.servers import wait_for_replicas
 from tests.tools.benchmarks import handoff
 from tests.tools.benchmarks.contestants import LEASE_SECONDS
-from tests.tools.benchmarks.runs import publish
 from tests.tools.benchmarks.servers import new_server
 from tests.tools.benchmarks.tables import Table, median_cell, ratio
 
@@ -116,12 +114,9 @@ def main():
     parser.add_argument(
         "--seconds", type=float, default=1, help="length of one run (default: %(default)s)"
     )
-    parser.add_argument("--report", type=Path, help="a folder for the table, as CSV")
     options = parser.parse_args()
     table = measure(options.rounds, options.seconds)
     table.show()
-    if options.report:
-        publish(table, parser.prog, options, ["redis"])
 
 
 if __name__ == "__main__":

@@ -1,15 +1,14 @@
-"""Describes a run of a benchmark: its command, and the versions that it was made with."""
+"""Publishes the table of a benchmark, and prints the versions that it was measured with."""
 
 from __future__ import annotations
 
 import os
 import platform
-import shlex
 import subprocess
-from argparse import Namespace
 from collections.abc import Iterable
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 
 from tests.support.etcd_servers import any_etcd, find_etcd
 from tests.support.postgresql_programs import find_postgresql
@@ -19,24 +18,17 @@ from tests.tools.benchmarks.peers import MODULES
 from tests.tools.benchmarks.tables import Table
 
 
-def describe_run(command: list[str], families: Iterable[str], packages: Iterable[str] = ()) -> str:
-    """Return the command that repeats this run, and the versions that it was made with."""
+def publish(table: Table, folder: Path, families: Iterable[str]) -> None:
+    """Save a table in the folder. The versions are printed, for ``docs/speed.rst``."""
+    table.save(folder)
     facts = [f"Python {platform.python_version()}", f"{os.cpu_count()} CPUs", platform.system()]
     for program in dict.fromkeys(_program(each.removesuffix("-tls")) for each in families):
         output = subprocess.check_output([program, "--version"], text=True)
         facts.append(output.splitlines()[0])
-    for package in ("redis", "hiredis", "grpcio", "psycopg", *MODULES, *packages):
+    for package in ("redis", "hiredis", "grpcio", "psycopg", *MODULES):
         with suppress(PackageNotFoundError):
             facts.append(f"{package} {version(package)}")
-    return f"``{shlex.join(command)}``\n\n{'; '.join(facts)}\n"
-
-
-def publish(table: Table, program: str, options: Namespace, families: Iterable[str]) -> None:
-    """Write a table into the folder of ``--report``, with the description of its run."""
-    table.save(options.report)
-    command = [*program.split(), "--rounds", str(options.rounds)]
-    command += ["--seconds", f"{options.seconds:g}", "--report", "docs/speed"]
-    (options.report / f"{table.name}-run.txt").write_text(describe_run(command, families))
+    print("; ".join(facts))
 
 
 def _program(family: str) -> str:

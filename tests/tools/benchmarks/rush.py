@@ -28,7 +28,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.programs import ROOT
-from tests.tools.benchmarks.runs import describe_run
 from tests.tools.benchmarks.rush_worker import OURS, REDIS_PY, Outcome
 from tests.tools.benchmarks.saturation import start_server
 from tests.tools.benchmarks.tables import Table, median_cell, ratio
@@ -211,9 +210,7 @@ def main() -> None:
         "--rounds", type=int, default=3, help="rounds on Redis, or with --against (default: 3)"
     )
     parser.add_argument("--seconds", type=float, default=10, help="for each rush (default: 10)")
-    purpose = parser.add_mutually_exclusive_group()
-    purpose.add_argument("--against", type=Path, metavar="OTHER", help="another checkout's folder")
-    purpose.add_argument("--report", type=Path, help="a folder for the table, as CSV")
+    parser.add_argument("--against", type=Path, metavar="OTHER", help="another checkout's folder")
     options = parser.parse_intermixed_args()
     other = options.against and options.against.resolve()
     if other and not (other / "fencedlock").is_dir():
@@ -224,11 +221,6 @@ def main() -> None:
     for family in options.servers:
         table.rows += measure(family, other, options.rounds, options.seconds)
     table.show()
-    if options.report:
-        table.save(options.report)
-        command = [*parser.prog.split(), *sys.argv[1:]]
-        description = describe_run(command, options.servers, ["gunicorn", "gevent", "flask"])
-        (options.report / "rush-run.txt").write_text(description)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import fencedlock
 from tests.support.programs import ROOT
 from tests.tools.benchmarks.peers import installed
-from tests.tools.benchmarks.runs import describe_run
+from tests.tools.benchmarks.runs import publish
 from tests.tools.benchmarks.saturation_worker import PEER, Result, Workload
 from tests.tools.benchmarks.servers import new_etcd_with_tls, new_postgresql, new_server
 from tests.tools.benchmarks.tables import Table, median_cell, ratio
@@ -110,8 +110,8 @@ def measure(families: list[str], seconds: float, *, has_metrics: bool) -> Table:
         [
             "lock",
             "Callers",
-            "Spinners",
-            "Turns per second",
+            "Computing threads",
+            "Acquisitions per second",
             "Lost holds",
             "Lost places",
             "Failed calls",
@@ -187,9 +187,7 @@ def main() -> None:
     table = measure(options.servers, options.seconds, has_metrics=options.metrics)
     table.show()
     if options.report:
-        table.save(options.report)
-        description = describe_run([*parser.prog.split(), *sys.argv[1:]], options.servers)
-        (options.report / f"{table.name}-run.txt").write_text(description)
+        publish(table, options.report, options.servers)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from functools import partial
 from tests.tools.benchmarks import busy_service
 from tests.tools.benchmarks.busy_service import CPU, MEDIAN_WAIT, RATE, Family, Scenario
 from tests.tools.benchmarks.busy_service_worker import ADVISORY, OURS, Load
+from tests.tools.benchmarks.runs import publish
 from tests.tools.benchmarks.tables import Table, median_cell
 
 TRIP_SECONDS = 0.002
@@ -79,9 +80,8 @@ def main() -> None:
                 cells = [median_cell(results.figures[figure]) for figure in FIGURES]
                 table.rows.append([label, *cells, str(results.failures.total())])
     if options.report:
-        table.save(options.report)
-        description = busy_service.describe(parser.prog, options, WORKLOADS)
-        (options.report / "shared-locks-run.txt").write_text(description)
+        families = [WORKLOADS[name].family.label.lower() for name in options.workloads]
+        publish(table, options.report, families)
 
 
 if __name__ == "__main__":

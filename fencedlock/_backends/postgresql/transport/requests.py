@@ -9,7 +9,9 @@ from typing import Literal, NamedTuple
 ON_PRIMARY = "/*NO LOAD BALANCE*/ "
 """Begins every statement that we send, so that Pgpool-II does not pass it to a standby.
 
-Pgpool-II takes a SELECT for a read if its function did not exist when it was first called.
+Pgpool-II takes a SELECT for a read if its function did not exist when it was first called. The
+words mean nothing to Pgpool-II 4.3: any leading comment keeps a statement on the primary, unless
+``allow_sql_comments`` is on.
 """
 
 OWN_PATH = "SET LOCAL search_path = pg_catalog, pg_temp; "
