@@ -56,13 +56,16 @@ def find_entries(client: Client, names: list[str], request: Request) -> dict[str
     return {name: entry for name, entry in found.items() if entry is not None}
 
 
-def raise_if_outer_run_has_lost(names: Iterable[str]) -> None:
+def raise_if_outer_run_has_lost(client: Client, names: Iterable[str]) -> None:
     """Raise LockLostError unless the runs around this one still hold the locks of these names.
 
     With a new token, the command could write what its predecessors have read under the old one.
     """
     for name in names:
-        if not all(holds_its_locks(run.holdings.roll_call) for run in runs_around(name)):
+        runs = runs_around(name)
+        if not runs or _nearest_hold(client, name, runs):
+            continue
+        if not all(holds_its_locks(run.holdings.roll_call) for run in runs):
             raise LockLostError(
                 "the command was not started, because the outer 'fencedlock run' has lost lock "
                 f"{name!r}, or can't confirm that it holds it: start the outer command again",

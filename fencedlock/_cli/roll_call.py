@@ -17,6 +17,9 @@ from fencedlock.errors import FencedLockError
 
 _HELD = b"H"
 
+TIMEOUT_SECONDS = 30.0
+"""How long an inner run waits for the response. The outer run may be suspended."""
+
 
 class RollCall(Listener):
     """The socket at which a run is asked about the locks with these names."""
@@ -44,6 +47,7 @@ class RollCall(Listener):
 def holds_its_locks(address: str) -> bool:
     """Return True if the run at this address confirms that its server shows its holds now."""
     with suppress(OSError), closing(new_socket()) as connection:
+        connection.settimeout(TIMEOUT_SECONDS)
         connection.connect(address)
         return connection.recv(1) == _HELD
     return False

@@ -67,7 +67,8 @@ def exclusive(
     A generator or an asynchronous generator holds the lock from the request for its first item
     until it is exhausted, closed or garbage-collected. Any thread or task may advance it. If the
     lease is lost, you still get the item that the generator was producing. The next request, or
-    closing the generator, raises the error. See :ref:`streams`.
+    closing the generator, raises the error. Code inside the generator can call :func:`assert_held`.
+    See :ref:`streams`.
 
     Args:
         name: The name of the lock. A parameter name in braces, as in ``"reports/{day}"``, is

@@ -23,7 +23,7 @@ MIN_VERSION = 13
 
 READ_ONLY = "25006"
 NO_PRIVILEGE = "42501"
-_TEMPORARY = ("40", "53", "55006", "57", "58")
+_TEMPORARY = ("40", "53", "55006", "55P03", "57", "58")
 """How the SQLSTATEs for conflicts, exhausted resources, timeouts and I/O errors begin.
 
 The rest of class 55 lasts until somebody changes an object or a setting.
