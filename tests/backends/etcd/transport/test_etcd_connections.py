@@ -288,7 +288,7 @@ sys.exit(os.waitpid(child, 0)[1])
 
 @pytest.mark.slow
 def test_a_child_that_is_forked_during_the_first_call_is_not_stuck(start: NewEtcd) -> None:
-    """The fork has to wait until gRPC has been imported. The child used to hang."""
+    """The fork has to wait until gRPC has been imported, or else the child hangs."""
     server = start()
     for _ in range(3):
         subprocess.run(

@@ -33,7 +33,7 @@ from tests.support.waiting import eventually, queue_up
 def test_a_refused_connection_is_not_retried_while_another_one_is_open(
     own_server: Callable[..., Any], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The caller used to reconnect without a pause until its timeout."""
+    """The caller waits for the open connection, instead of reconnecting until its timeout."""
     server = own_server(any_postgresql())
     from fencedlock._backends.postgresql.transport.pool import Loan
 
