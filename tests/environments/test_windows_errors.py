@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows: run .ci/wine")
+pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
 
 
 @pytest.mark.parametrize(

@@ -13,13 +13,11 @@ import pytest
 
 from tests.support import injection
 from tests.support.any_server import describe_versions
-from tests.support.linux_host import LINUX_PROGRAMS
 from tests.support.servers import LOGS, describe_server
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
-    # Nobody sees the header of a worker, and Wine can't read the version of a Linux program.
-    if hasattr(config, "workerinput") or LINUX_PROGRAMS:
+    if hasattr(config, "workerinput"):  # Nobody sees the header of a worker.
         return []
     return [f"servers: {describe_versions()}"]
 

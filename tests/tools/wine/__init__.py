@@ -1,1 +1,0 @@
-"""Runs the tests in a Windows Python under Wine. ``.ci/wine`` installs the prerequisites."""
