@@ -72,12 +72,12 @@ def test_the_index_page_names_the_losses_after_the_figures(index_page: str) -> N
     assert "|\n\nfencedlock is slower than" in index_page
 
 
-def test_the_sdist_has_all_of_the_repository_except_the_findings(sdist: Path) -> None:
+def test_the_sdist_has_all_of_the_repository(sdist: Path) -> None:
     if not (shutil.which("git") and (ROOT / ".git").exists()):
         pytest.skip("this is not a clone")
     tracked = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
     missing = [name for name in tracked if (ROOT / name).exists() and not (sdist / name).exists()]
-    assert missing == [name for name in tracked if name.startswith("findings/")]
+    assert missing == []
 
 
 @pytest.mark.slow
