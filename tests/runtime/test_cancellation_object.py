@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 import fencedlock
+from fencedlock._runtime.cancellation import subscribers_of
 from tests.runtime import helpers
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.interrupts import Interrupt, TimeLimit
@@ -48,6 +49,16 @@ def test_cancel_ends_a_blocking_acquire_immediately(
     assert lock.acquire(cancel=fencedlock.Cancellation()) is True
     lock.release()
     assert server.leftovers(name) == set()
+
+
+def test_a_cancellation_keeps_no_acquisition_that_has_ended(connect: Connect, name: str) -> None:
+    """A service passes one object to all of its calls, so each kept one would leak memory."""
+    lock = fencedlock.Lock(name, client=connect("memory://"))
+    shutdown = fencedlock.Cancellation()
+    assert lock.acquire(cancel=shutdown)
+    assert not fencedlock.Lock(name, client=connect("memory://")).acquire(False, cancel=shutdown)
+    lock.release()
+    assert not subscribers_of(shutdown)
 
 
 def test_an_interrupted_acquire_that_can_be_cancelled_leaves_no_hold(
