@@ -3,7 +3,9 @@
 Tests are selected only by pytest's own means: paths, ``-m`` and ``-k``. This plugin drops the cases
 that a backend cannot run, and reduces the combinations of each test's parameters in two steps:
 
-- CI tries each value once, on the main servers. All other cases are marked as ``slow``.
+- CI leaves out the cases that their author has marked as ``slow``. Among the rest, it tries each
+  value once, on the main servers. These cases are marked as ``ci``, and the others as ``variant``.
+  So each case is exactly one of ``ci``, ``variant`` and ``slow``.
 - The release checks add cases for the values that are still missing, such as the other kinds of
   server. For a test that is marked as ``expensive``, they add only a few. All other cases are also
   marked as ``exhaustive``.
@@ -36,12 +38,12 @@ CAPABILITIES = {
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
-    return [] if config.option.markexpr else ['To leave out the slow tests, add -m "not slow".']
+    return [] if config.option.markexpr else ["To run only the tests of CI, add -m ci."]
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Import only the files with smoke tests for a smoke run, which lacks most other packages."""
-    if config.option.markexpr not in ("smoke", "smoke and not slow"):
+    if config.option.markexpr not in ("smoke", "smoke and ci"):
         return None
     files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
     return None if any(b"mark.smoke" in file.read_bytes() for file in files) else True
@@ -56,8 +58,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for test, cases in cases_by_test.items():
         for_ci = _cases_for_ci(cases)
         for_release = _cases_for_release(test, cases, for_ci)
+        for case in for_ci:
+            case.add_marker("ci")
         for case in set(cases) - set(for_ci):
-            case.add_marker("slow")
+            if not case.get_closest_marker("slow"):
+                case.add_marker("variant")
         for case in set(cases) - set(for_release):
             case.add_marker("exhaustive")
 
