@@ -10,6 +10,8 @@ import fencedlock
 import fencedlock.asyncio
 from tests.support.servers import RedisServer
 
+pytestmark = pytest.mark.smoke
+
 WAYS_TO_LIMIT_A_WAIT = {
     "RLock": "lock.within",
     "FairLock": "lock.within",

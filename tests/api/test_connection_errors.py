@@ -228,6 +228,7 @@ def test_all_concurrent_acquires_get_the_connection_error(kind: str, connect: Co
         assert isinstance(error, fencedlock.BackendUnavailableError)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("command", ["ls", "doctor", "demo", "run x"])
 def test_cli_commands_report_an_unusable_url(
     command: str, capfd: pytest.CaptureFixture[str]

@@ -20,6 +20,8 @@ from fencedlock._transport.urls import parsed
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
+pytestmark = pytest.mark.smoke
+
 HUGE = "x" * 1_000_000
 LONG = "x" * 4000
 """Within the limits, but too long to quote."""

@@ -22,6 +22,8 @@ from tests.support.fixture_types import Connect, ServerOf
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 Warned = Callable[[], str]
 
 

@@ -15,6 +15,8 @@ import fencedlock
 from fencedlock.testing import _needs, one_of
 from tests.support.fixture_types import Connect, ServerOf
 
+pytestmark = pytest.mark.smoke
+
 
 class Name(str, enum.Enum):  # noqa: UP042 - unlike a StrEnum, it is formatted as Name.SHOP
     SHOP = "shop"

@@ -18,6 +18,8 @@ from fencedlock._core.capabilities import Feature
 from fencedlock._runtime import task_holds
 from tests.support.waiting import collect_garbage, eventually, is_free, wait_for_heartbeat
 
+pytestmark = pytest.mark.smoke
+
 on_one_server = pytest.mark.server_independent
 
 

@@ -15,7 +15,7 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.server_independent
+pytestmark = [pytest.mark.smoke, pytest.mark.server_independent]
 
 
 async def in_task(action: Callable[[], Any]) -> Any:

@@ -21,7 +21,7 @@ from fencedlock.testing import lose
 from tests.support.logs import messages_except_pauses
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.server_independent
+pytestmark = [pytest.mark.smoke, pytest.mark.server_independent]
 
 Decorator = Callable[..., Callable[[Any], Any]]
 Steps = Generator[Any, Any, Any]

@@ -128,6 +128,7 @@ def test_a_writer_can_downgrade_after_the_client_is_closed(
     assert is_free(client, name)
 
 
+@pytest.mark.smoke
 @SHARED_LOCKS
 @pytest.mark.server_independent
 def test_close_does_not_cancel_a_writer_that_is_getting_the_read_lock(
@@ -347,6 +348,7 @@ def test_garbage_collection_does_not_end_a_closed_client_that_is_retrying(
 # --- close() in an event loop
 
 
+@pytest.mark.smoke
 @SHARED_LOCKS
 def test_close_in_a_loop_does_not_strand_a_writer_that_is_getting_the_read_lock(
     backend: LockServer, connect: Connect, client: Client, name: str
@@ -366,6 +368,7 @@ def test_close_in_a_loop_does_not_strand_a_writer_that_is_getting_the_read_lock(
     assert not client.inspect(name).locked
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("holds_another", [False, True])
 def test_close_in_a_loop_completes_a_release_without_a_warning(
     holds_another: bool,
@@ -442,6 +445,7 @@ def test_a_leader_that_stops_in_time_is_replaced_before_close_returns(
 # --- the default client
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("holder", ["follows the default", "was given the client"])
 def test_a_name_in_use_stays_with_the_closed_default_client(
     holder: str, default: Client, name: str
@@ -477,6 +481,7 @@ def test_a_lock_of_a_closed_default_client_is_not_reentered_from_another_namespa
             assert other.inspect(name).locked
 
 
+@pytest.mark.smoke
 @pytest.mark.server_independent
 def test_closing_the_next_default_client_does_not_end_the_retries_of_the_former_one(
     default: Client, name: str
@@ -526,6 +531,7 @@ def test_a_new_candidate_follows_a_slow_leader_of_the_closed_default_client(
         assert running.result(60) == "has led"
 
 
+@pytest.mark.smoke
 @pytest.mark.server_independent
 @pytest.mark.parametrize("configures_again", [False, True])
 def test_closing_the_new_default_client_also_stops_the_late_callers_of_the_old_one(
@@ -555,6 +561,7 @@ def test_closing_the_new_default_client_also_stops_the_late_callers_of_the_old_o
     wait_until_ended(default)
 
 
+@pytest.mark.smoke
 @pytest.mark.server_independent
 @pytest.mark.parametrize("kind", ["thread", "task"])
 @pytest.mark.parametrize("is_new", [False, True])

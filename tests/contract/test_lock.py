@@ -32,6 +32,7 @@ def test_another_thread_may_release(client: fencedlock.Client, other: Contender,
         lock.release()
 
 
+@pytest.mark.smoke
 def test_two_lock_objects_exclude_each_other_in_one_thread(
     client: fencedlock.Client, name: str
 ) -> None:

@@ -179,6 +179,7 @@ class TestMaxHold:
         with pytest.raises(fencedlock.ConfigurationError, match="max_hold must be a number"):
             fencedlock.RLock(name, ttl=1, max_hold=wrong, client=client)
 
+    @pytest.mark.smoke
     def test_a_max_hold_below_an_explicit_ttl_is_rejected(self) -> None:
         with pytest.raises(fencedlock.ConfigurationError, match="leave out ttl"):
             fencedlock.RLock("x", ttl=20, max_hold=10)

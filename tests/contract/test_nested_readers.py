@@ -21,7 +21,7 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
+pytestmark = [pytest.mark.smoke, pytest.mark.needs(Feature.SHARED_LOCKS)]
 
 
 @pytest.fixture

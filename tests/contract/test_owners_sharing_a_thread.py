@@ -17,7 +17,7 @@ import fencedlock.asyncio
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.server_independent
+pytestmark = [pytest.mark.smoke, pytest.mark.server_independent]
 
 
 def test_another_context_in_the_same_thread_does_not_own_the_lock(

@@ -80,6 +80,7 @@ def test_a_cancelled_waiter_unblocks_later_waiters(
     semaphore.release()
 
 
+@pytest.mark.smoke
 def test_invalid_arguments_are_rejected_before_any_request(connect: Connect) -> None:
     semaphore: Any = fencedlock.Semaphore("x", 2, client=connect("redis://nowhere.invalid"))
     for n in (0, -1, 10**9):
@@ -192,6 +193,7 @@ def test_lost_permits_are_released_first(client: Client, name: str) -> None:
     semaphore.release(3)
 
 
+@pytest.mark.smoke
 def test_release_skips_the_permit_of_an_interrupted_with_block(client: Client, name: str) -> None:
     semaphore = fencedlock.BoundedSemaphore(name, 2, client=client)
     with ThreadPoolExecutor(1) as other:
@@ -257,6 +259,7 @@ def test_an_interrupted_release_does_not_leak_a_permit(client: Client, name: str
     assert number > 10
 
 
+@pytest.mark.smoke
 def test_a_permit_is_not_reentrant_and_acquire_uses_its_timeout(client: Client, name: str) -> None:
     semaphore = fencedlock.Semaphore(name, 2, client=client)
     with semaphore.permit() as permit:
@@ -268,6 +271,7 @@ def test_a_permit_is_not_reentrant_and_acquire_uses_its_timeout(client: Client, 
     )  # the limit may still rise
 
 
+@pytest.mark.smoke
 def test_only_a_wait_that_cannot_end_raises_would_deadlock(client: Client, name: str) -> None:
     rw, semaphore = (
         fencedlock.RWLock(name, client=client),

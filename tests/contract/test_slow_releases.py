@@ -89,6 +89,7 @@ def test_a_hold_is_renewed_while_its_release_waits(
     assert client.inspect(name).remaining <= 101
 
 
+@pytest.mark.smoke
 @pytest.mark.on_each_server("way")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_renewal_that_arrives_after_the_release_has_no_effect(
@@ -127,6 +128,7 @@ def test_a_loss_during_the_wait_is_raised_by_the_release(
         eventually(lambda: renew_by_heartbeat(client, hold) == NotOurs())
 
 
+@pytest.mark.smoke
 def test_a_client_that_is_closing_renews_the_holds_whose_releases_it_waits_for(
     backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

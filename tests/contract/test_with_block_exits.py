@@ -5,11 +5,15 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+import pytest
+
 import fencedlock
 from fencedlock._runtime.owners import current_owner
 from tests.contract.contract_helpers import in_thread
 from tests.support.interrupts import exit_of_statement
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.smoke
 
 
 def test_an_unused_exit_lookup_does_not_release_a_later_hold(

@@ -7,7 +7,10 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
+pytestmark = [
+    pytest.mark.smoke,
+    pytest.mark.skipif(sys.platform != "win32", reason="needs Windows"),
+]
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,8 @@ from tests.support.interrupts import Interrupt, TimeLimit
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually, is_free
 
+pytestmark = pytest.mark.smoke
+
 
 def test_a_worker_runs_once_when_an_interrupted_start_is_retried() -> None:
     for number in range(1, 100):

@@ -14,6 +14,8 @@ from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.local_queues import LocalQueue
 from fencedlock._runtime.owners import current_owner
 
+pytestmark = pytest.mark.smoke
+
 
 class Crowd:
     """Three members, of which the first waits at the server, and one claim in the backlog."""

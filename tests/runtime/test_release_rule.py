@@ -194,6 +194,7 @@ def test_a_quorum_reports_no_loss_if_its_next_acquisition_has_completed_the_rele
     assert lost_count(client) == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["memory", "redis", "etcd", "postgresql"])
 def test_a_release_that_the_heartbeat_repeats_after_an_interrupt_is_not_reported_as_a_loss(
     kind: str, server_of: ServerOf, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
@@ -238,6 +239,7 @@ def test_an_interrupt_at_any_point_of_a_release_reports_no_loss(
     assert number > 10
 
 
+@pytest.mark.smoke
 def test_an_exit_with_many_locks_reports_exactly_the_lost_ones(
     family: str, server_of: ServerOf, connect: Connect, name: str
 ) -> None:

@@ -95,6 +95,7 @@ def test_a_timeout_names_a_blocked_event_loop(client: fencedlock.Client, name: s
         asyncio.run(main())
 
 
+@pytest.mark.smoke
 class TestExplanation:
     @staticmethod
     def explained(stalls: Stalls, error: BackendUnavailableError, server: Server) -> str:

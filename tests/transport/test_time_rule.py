@@ -19,6 +19,8 @@ from fencedlock._transport.retries import (
 )
 from fencedlock._transport.stalls import Attempt, Server, Stalls
 
+pytestmark = pytest.mark.smoke
+
 TIMEOUT_SECONDS = 1.0
 OUTAGE_SECONDS = 30.0
 USUAL_SECONDS = 5.0
