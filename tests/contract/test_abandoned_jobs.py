@@ -527,7 +527,8 @@ def test_a_job_returns_and_raises_as_usual_and_is_then_forgotten(runner, client,
                 await asyncio.to_thread(int, "x")
             result = weakref.ref(await asyncio.to_thread(Work))
             await asyncio.sleep(0)
-            eventually(lambda: result() is None)
+            # Without the GIL, an idle thread's object may be freed only by a collection.
+            eventually(lambda: collect_garbage() or result() is None)
             (hold,) = client._state.active_holds()
             assert not hold.jobs
 
