@@ -29,6 +29,8 @@ from tests.support.proxy import HOLD_AND_CUT
 from tests.support.servers import RedisServer, ServerProcess, free_port
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 FOR_EVER = 3600
 
 URLS = {
@@ -228,7 +230,6 @@ def test_all_concurrent_acquires_get_the_connection_error(kind: str, connect: Co
         assert isinstance(error, fencedlock.BackendUnavailableError)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("command", ["ls", "doctor", "demo", "run x"])
 def test_cli_commands_report_an_unusable_url(
     command: str, capfd: pytest.CaptureFixture[str]

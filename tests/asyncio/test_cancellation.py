@@ -22,6 +22,8 @@ from tests.support.fixture_types import Connect
 from tests.support.generated_inputs import examples
 from tests.support.servers import LockServer
 
+pytestmark = pytest.mark.smoke
+
 TIMES = int(os.environ.get("FENCEDLOCK_EXAMPLES", examples(200)))
 LATEST_SECONDS = 5.0
 """The next waiter's timeout. A leaked hold would block that waiter for the TTL of 10 s."""
@@ -182,7 +184,6 @@ def test_cancellation_leaves_no_holder_or_waiter_behind(
     )
 
 
-@pytest.mark.smoke
 def test_a_cancelling_context_manager_can_be_used_only_once(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -206,7 +207,6 @@ def test_a_cancelling_context_manager_can_be_used_only_once(
     asyncio.run(main())
 
 
-@pytest.mark.smoke
 def test_cancelling_cancels_the_block_when_the_lock_is_lost(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -234,7 +234,6 @@ async def _swallow(answer: Any) -> None:
         await answer
 
 
-@pytest.mark.smoke
 def test_cancelling_propagates_an_external_cancellation(
     client: fencedlock.Client, name: str
 ) -> None:

@@ -155,6 +155,7 @@ def test_an_expired_waiter_does_not_affect_waiters_with_a_longer_ttl(
     assert last.answer() is True
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("cls", ["RLock", "FairLock"])
 def test_a_waiter_acquires_after_the_server_loses_its_data(
     cls: str, backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str

@@ -22,6 +22,8 @@ from tests.support.proxy import HOLD, HOLD_AND_CUT, LOSE, LOSE_REPLY
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 
 def nth(wire: Any, number: int, fate: str) -> Callable[[Any], str | None]:
     """Return a rule that applies ``fate`` to the n-th operation."""
@@ -76,7 +78,6 @@ def life_of_a_kept_lock(remote: fencedlock.Client, client: fencedlock.Client, na
     assert time.monotonic() > begun + 0.9
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("fate", [LOSE_REPLY, LOSE])
 @pytest.mark.parametrize("life", [life_of_a_hold, life_of_a_waiter, life_of_a_kept_lock])
 def test_losing_any_request_or_response_leaves_the_lock_consistent(

@@ -305,6 +305,7 @@ def test_a_with_block_ending_after_atexit_does_not_raise_the_limit(
     assert semaphore.limit == 2
 
 
+@pytest.mark.smoke
 def test_garbage_collected_generators_release_their_own_permits(client: Client, name: str) -> None:
     semaphore = fencedlock.Semaphore(name, 3, client=client)
 

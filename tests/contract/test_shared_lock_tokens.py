@@ -15,10 +15,9 @@ from fencedlock.testing import lose
 from tests.support.actors import NewActor
 from tests.support.generated_inputs import examples
 
-pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
+pytestmark = [pytest.mark.smoke, pytest.mark.needs(Feature.SHARED_LOCKS)]
 
 
-@pytest.mark.smoke
 def test_a_fence_accepts_concurrent_permits_and_refuses_a_lost_one(
     actor: NewActor, name: str
 ) -> None:

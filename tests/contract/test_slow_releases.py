@@ -25,6 +25,8 @@ from tests.support.releases import paused_release
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free, wait_for_heartbeat
 
+pytestmark = pytest.mark.smoke
+
 WAYS = [
     "release",
     pytest.param("permit", marks=pytest.mark.needs(Feature.SHARED_LOCKS)),
@@ -89,7 +91,6 @@ def test_a_hold_is_renewed_while_its_release_waits(
     assert client.inspect(name).remaining <= 101
 
 
-@pytest.mark.smoke
 @pytest.mark.on_each_server("way")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_renewal_that_arrives_after_the_release_has_no_effect(
@@ -128,7 +129,6 @@ def test_a_loss_during_the_wait_is_raised_by_the_release(
         eventually(lambda: renew_by_heartbeat(client, hold) == NotOurs())
 
 
-@pytest.mark.smoke
 def test_a_client_that_is_closing_renews_the_holds_whose_releases_it_waits_for(
     backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
