@@ -17,6 +17,7 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._transport.retries import GRACE_SECONDS
 from tests.support.any_server import any_kind_of
 from tests.support.etcd_servers import EtcdCluster
 
@@ -38,10 +39,11 @@ class Limit(NamedTuple):
 
 
 LIMITS = [
-    Limit(timeout=0.01, socket_timeout=5, seconds=0.5),
-    Limit(timeout=1.2, socket_timeout=5, seconds=1.2),
-    Limit(timeout=0, socket_timeout=1, seconds=1),
+    Limit(timeout=0.01, socket_timeout=5, seconds=0.5 + GRACE_SECONDS),
+    Limit(timeout=1.2, socket_timeout=5, seconds=1.2 + GRACE_SECONDS),
+    Limit(timeout=0, socket_timeout=1, seconds=1 + 1),
 ]
+"""The time of the first request, and that of the one repeat in case this process was paused."""
 
 Call = Callable[[ModuleType, fencedlock.Client, float], Any]
 """Makes a call with this timeout, using ``fencedlock`` or ``fencedlock.asyncio``."""
@@ -183,7 +185,7 @@ def test_slow_sentinels_do_not_extend_the_timeout(own_server: Callable[..., Any]
         for each in server.service.servers:
             each.freeze()
             stack.callback(each.thaw)
-        limit = Limit(timeout=0, socket_timeout=1, seconds=1)
+        limit = Limit(timeout=0, socket_timeout=1, seconds=1 + 1)
         assert not overrun(measure, server.url, limit, MARGIN_SECONDS)
 
 
