@@ -252,15 +252,20 @@ def test_a_shared_fixture_is_set_up_again_after_its_worker_dies(suite: Suite) ->
         def maker():
             return os.getpid()
 
-        def test_first(maker):
+        def test_first(maker, pytestconfig):
             meet("users", 2)
             if maker == os.getpid():
                 os.kill(maker, 9)
-            import psutil
+            import fencedlock, psutil
             with contextlib.suppress(psutil.NoSuchProcess):
                 dying = psutil.Process(maker)
                 while dying.status() != psutil.STATUS_ZOMBIE or dying.num_threads() > 1:
                     time.sleep(0.01)
+            url = pytestconfig.getoption("--fencedlock-url")
+            if not url.startswith("embedded"):  # On other servers, only the lease shows the death.
+                with fencedlock.connect(url, namespace="fencedlock-pytest") as client:
+                    while any(info.name.endswith("::maker") for info in client.locks()):
+                        time.sleep(0.1)
 
         def test_second(maker):
             assert maker == os.getpid()
