@@ -114,7 +114,7 @@ def context_managers(package: Any, client: fencedlock.Client) -> list[Any]:
     ]
 
 
-@pytest.mark.filterwarnings("ignore:.* was never entered")
+@pytest.mark.usefixtures("unentered_statements")
 def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Connect) -> None:
     client = connect("memory://", namespace="statements")
     for manager in context_managers(fencedlock, client):
@@ -122,7 +122,7 @@ def test_async_with_on_a_blocking_lock_fails_and_acquires_nothing(connect: Conne
         assert list(client.locks()) == []
 
 
-@pytest.mark.filterwarnings("ignore:.* was never entered")
+@pytest.mark.usefixtures("unentered_statements")
 def test_with_on_an_asyncio_lock_fails_and_acquires_nothing(connect: Connect) -> None:
     client = connect("memory://", namespace="statements")
     cancelling = fencedlock.asyncio.Lock("lock", client=client).cancelling()

@@ -38,7 +38,7 @@ from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually, is_free
 
 # A test repeats its call for up to a thousand places, which takes minutes on a busy machine.
-pytestmark = [pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore:.* was never entered")]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("unentered_statements")]
 
 MAX_PLACES = 5000
 TTL_SECONDS = 20.0
