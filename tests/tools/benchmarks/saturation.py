@@ -16,7 +16,7 @@ import secrets
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -79,10 +79,9 @@ def run(workload: Workload, url: str, checkout: Path = ROOT) -> Result:
     """Run a workload in a new process, while this process holds the locks that it waits for."""
     namespace = secrets.token_hex(4)
     program = Path(__file__).with_name("saturation_worker.py")
-    with fencedlock.connect(url, namespace=namespace, ttl=3600) as client:
-        awaited = [fencedlock.FairLock(name, client=client) for name in workload.awaited_names()]
-        for lock in awaited:
-            lock.acquire()
+    with fencedlock.connect(url, namespace=namespace, ttl=3600) as client, ExitStack() as held:
+        for name in workload.awaited_names():
+            held.enter_context(fencedlock.FairLock(name, client=client))
         output = subprocess.check_output(
             [sys.executable, "-P", program, url, namespace, json.dumps(workload)],
             env=os.environ | {"PYTHONPATH": str(checkout)},
