@@ -63,7 +63,7 @@ def _inspect_all(state: ClientState, names: Iterator[str]) -> Iterator[LockInfo]
             infos = state.ask(None, partial(state.backend.inspect_some, some))
         except BackendUnavailableError:
             raise
-        except (BackendError, ConfigurationError):  # One invalid key must not hide the others.
+        except BackendError, ConfigurationError:  # One invalid key must not hide the others.
             yield from _inspect_each(state, some)
         else:
             yield from [_with_local_facts(state, info) for info in infos]

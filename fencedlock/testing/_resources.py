@@ -165,7 +165,7 @@ class Resources:
             need = need._replace(timeout=0)
         try:
             return self._borrow(need, item)
-        except (AcquireTimeoutError, WouldDeadlockError):
+        except AcquireTimeoutError, WouldDeadlockError:
             self._given_up[pool] = node
             raise
 

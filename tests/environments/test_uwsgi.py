@@ -50,7 +50,7 @@ def ask(port: int, path: str) -> Any:
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=60) as response:
                 return [json.loads(response.read())]
-        except (ConnectionError, urllib.error.URLError):
+        except ConnectionError, urllib.error.URLError:
             return None  # it is still starting
 
     (said,) = eventually(answer, 60)

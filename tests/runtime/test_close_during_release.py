@@ -32,7 +32,7 @@ def test_close_concurrent_with_release_reports_no_false_loss(
                 closer.join()
             try:
                 lock.release()
-            except (fencedlock.NotOwnedError, fencedlock.LockLostError):
+            except fencedlock.NotOwnedError, fencedlock.LockLostError:
                 assert closes != "after"
             if closes == "after":
                 closer.start()

@@ -88,7 +88,7 @@ def _describe_version(kind: str) -> str:
         return ".".join(map(str, version_of(program_of(kind))))
     except pytest.skip.Exception:
         return "(missing)"
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "(does not run)"
 
 

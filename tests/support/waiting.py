@@ -30,7 +30,7 @@ def describe_wait(condition: Callable[[], Any], value: object, seconds: float) -
     """Describe a condition that has stayed false, its variables, and the library's threads."""
     try:
         source = textwrap.dedent(inspect.getsource(condition)).strip()
-    except (OSError, TypeError):  # It is built in, or a partial object.
+    except OSError, TypeError:  # It is built in, or a partial object.
         source = repr(condition)
     lines = [f"waited {seconds:g} s, but the last value was {value!r}: {source}"]
     if inspect.isfunction(condition):

@@ -36,6 +36,6 @@ while True:
         with lock as token:
             print("processing a batch with token", token, flush=True)
             time.sleep(10)  # stands for the real work
-    except (fencedlock.BackendUnavailableError, fencedlock.LockLostError):
+    except fencedlock.BackendUnavailableError, fencedlock.LockLostError:
         log.exception("the lock was unavailable or lost")
         time.sleep(1)

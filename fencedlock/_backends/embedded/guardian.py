@@ -246,7 +246,7 @@ def end_with_parent() -> None:
     """
     try:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         pass
 
 

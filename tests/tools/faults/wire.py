@@ -107,7 +107,7 @@ class Link:
         try:
             await asyncio.sleep(self.round_trip_seconds)  # TCP's handshake
             upstream = await asyncio.open_connection("127.0.0.1", self._target())
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             writer.transport.abort()
             return
         pair = _Pair(self, (reader, writer), upstream)

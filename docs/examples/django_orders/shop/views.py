@@ -34,7 +34,7 @@ def pay(request, order_id):
         return JsonResponse({"error": "busy"}, status=423, headers=RETRY)
     except fencedlock.BackendUnavailableError:
         return JsonResponse({"error": "try again"}, status=503, headers=RETRY)
-    except (fencedlock.StaleTokenError, fencedlock.LockLostError):
+    except fencedlock.StaleTokenError, fencedlock.LockLostError:
         return JsonResponse({"error": "not saved"}, status=409)
     return JsonResponse({"paid": paid})
 
