@@ -9,13 +9,10 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 from numbers import Real
-from typing import ParamSpec
 
 from fencedlock._core.validation import in_seconds, refuse_unknown
 from fencedlock._token import excerpt
 from fencedlock.errors import ConfigurationError
-
-_P = ParamSpec("_P")
 
 FOR_EVER = math.inf
 
@@ -26,9 +23,9 @@ CPython refuses a longer timeout before it checks anything else about the timeou
 """
 
 
-def explaining_arguments(
+def explaining_arguments[**P](
     *, limit_wait_by: str
-) -> Callable[[Callable[_P, None]], Callable[_P, None]]:
+) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Return a decorator for ``__init__`` that explains a wrong call of a public class.
 
     The error names the class that the user called. For an argument that the locks of other
@@ -49,7 +46,7 @@ def explaining_arguments(
         "on_safe": to_client,
     }
 
-    def decorate(init: Callable[_P, None]) -> Callable[_P, None]:
+    def decorate(init: Callable[P, None]) -> Callable[P, None]:
         code = init.__code__
         known = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
         others = "".join(f"the {name}, " for name in code.co_varnames[2 : code.co_argcount])
@@ -66,7 +63,7 @@ def explaining_arguments(
             refuse_unknown(cls, kwargs, known, advice)
 
         @functools.wraps(init)
-        def check_and_init(*args: _P.args, **kwargs: _P.kwargs) -> None:
+        def check_and_init(*args: P.args, **kwargs: P.kwargs) -> None:
             if len(args) != 2 or (kwargs and not options.issuperset(kwargs)):
                 check(args, kwargs)  # the call is not just self, the name and known options
             init(*args, **kwargs)

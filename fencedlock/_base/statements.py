@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from fencedlock._platform.log import warn
 
@@ -39,10 +39,7 @@ class MustBeEntered:
         return True
 
 
-_Manager = TypeVar("_Manager", bound=MustBeEntered)
-
-
-def expecting_entry(manager: _Manager, call: str) -> _Manager:
+def expecting_entry[Manager: MustBeEntered](manager: Manager, call: str) -> Manager:
     """Return the manager, which is the result of this call, such as ``within() of lock 'x'``."""
     manager._unused_call = call  # noqa: SLF001 - this module defines the fields
     manager._alarm = weakref.ref(manager, partial(_warn_of_unused, call))  # noqa: SLF001

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta
 from importlib import import_module
-from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Literal, Unpack, overload
 
 from fencedlock._base.arguments import checked_count
 from fencedlock._base.handle import handle_of
@@ -24,9 +24,6 @@ from fencedlock._decorators.calls import (
 from fencedlock._decorators.names import raise_if_no_name
 from fencedlock._sync.semaphore import Semaphore
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-
 
 @overload
 def limited(
@@ -35,13 +32,13 @@ def limited(
 
 
 @overload
-def limited(
+def limited[**P, R](
     name: str,
     value: int,
     *,
     busy: Literal["wait", "retry"] = "wait",
     **options: Unpack[LimitOptions],
-) -> Callable[[Callable[_P, _R]], Callable[_P, _R]]: ...
+) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
 
 
 def limited(

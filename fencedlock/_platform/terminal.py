@@ -6,12 +6,12 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TextIO, TypeAlias
+from typing import TextIO
 
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.waits import sleep, wait_in_slices
 
-ReadKeys: TypeAlias = Callable[[float], bytes | None]
+type ReadKeys = Callable[[float], bytes | None]
 """Waits up to so many seconds, and returns the keys that were pressed, if any.
 
 The result is None if the terminal has been closed.

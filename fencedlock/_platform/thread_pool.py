@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TypeVar
 
 from fencedlock._platform.restarts import restart_after_errors
 from fencedlock._platform.threads import Outcome, Worker
-
-_T = TypeVar("_T")
 
 
 class ThreadPool:
@@ -43,7 +40,7 @@ class ThreadPool:
         if self._closed:
             self._finish()
 
-    def submit(self, call: Callable[[], _T]) -> Callable[[], _T]:
+    def submit[T](self, call: Callable[[], T]) -> Callable[[], T]:
         """Run a call in one of the threads, and return a function that waits for its outcome.
 
         This raises the same errors as :meth:`begin`.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import Generic, TypeVar
 
 from fencedlock._core.claims import Claim, Hold
 
@@ -16,10 +15,8 @@ One round trip for many targets costs less than one round trip for each.
 MAX_AT_ONCE = 2000
 """The most targets of one interval that are served in a round, so that others get their turn."""
 
-_Target = TypeVar("_Target", bound=Hold | Claim)
 
-
-class DueTimes(Generic[_Target]):
+class DueTimes[Target: Hold | Claim]:
     """Targets that are due at regular intervals.
 
     Each interval has a queue of its own. Appending keeps such a queue sorted by due time, so the
@@ -32,45 +29,45 @@ class DueTimes(Generic[_Target]):
     """
 
     def __init__(self) -> None:
-        self._newcomers: dict[_Target, tuple[float, float]] = {}
+        self._newcomers: dict[Target, tuple[float, float]] = {}
         """The interval and the due time of each newcomer. A named tuple would be slower."""
-        self._queues: dict[float, dict[_Target, float]] = {}
+        self._queues: dict[float, dict[Target, float]] = {}
         """For each interval, its targets and their due times."""
-        self._intervals: dict[_Target, float] = {}
+        self._intervals: dict[Target, float] = {}
         """For each target that has been in a queue, the interval of its latest queue."""
 
-    def announce(self, target: _Target, interval_seconds: float, due: float) -> None:
+    def announce(self, target: Target, interval_seconds: float, due: float) -> None:
         """Add a target that is not in the schedule yet."""
         self._newcomers[target] = (interval_seconds, due)
 
-    def retract(self, target: _Target) -> bool:
+    def retract(self, target: Target) -> bool:
         """Remove a newcomer. Return False if it has been in a queue, and so needs :meth:`drop`."""
         self._newcomers.pop(target, None)
         return target not in self._intervals
 
-    def plan(self, target: _Target, interval_seconds: float, due: float) -> None:
+    def plan(self, target: Target, interval_seconds: float, due: float) -> None:
         """Add a target, or replace its interval and due time."""
         self._settle()  # keeps earlier targets ahead of this one
         # Interrupts: finish later. The target is added before it is removed.
         self._newcomers[target] = (interval_seconds, due)
         self._dequeue(target)
 
-    def drop(self, target: _Target) -> None:
+    def drop(self, target: Target) -> None:
         """Remove a target, wherever it is."""
         self._newcomers.pop(target, None)
         self._dequeue(target)
         self._intervals.pop(target, None)
 
-    def has(self, target: _Target) -> bool:
+    def has(self, target: Target) -> bool:
         """Return True if the target is scheduled. Removing it then needs the mutex."""
         self._settle()
         return target in self._intervals
 
-    def interval_of(self, target: _Target) -> float | None:
+    def interval_of(self, target: Target) -> float | None:
         """Return the interval of the target's latest queue, or None if it has not been in one."""
         return self._intervals.get(target)
 
-    def targets(self) -> list[_Target]:
+    def targets(self) -> list[Target]:
         """Return all targets. Without the mutex, one that is being planned anew may be missed."""
         newcomers = list(self._newcomers)
         queued = [target for queue in list(self._queues.values()) for target in list(queue)]
@@ -96,12 +93,12 @@ class DueTimes(Generic[_Target]):
         firsts = [next(iter(queue.values())) for queue in self._queues.values()]
         return min(firsts, default=math.inf)
 
-    def take_due(self, now: float) -> list[_Target]:
+    def take_due(self, now: float) -> list[Target]:
         """Return the targets that are due, and schedule each of them again after its interval."""
         self._settle()
-        taken: list[_Target] = []
+        taken: list[Target] = []
         for interval_seconds, queue in self._queues.items():
-            due: list[_Target] = []
+            due: list[Target] = []
             for target, due_at in queue.items():
                 latest = now + EARLY_FRACTION * interval_seconds if due else now
                 if due_at > latest or len(due) == MAX_AT_ONCE:
@@ -129,7 +126,7 @@ class DueTimes(Generic[_Target]):
             if self._newcomers.pop(target, None) is None:
                 self.drop(target)  # it was retracted in the meantime
 
-    def _dequeue(self, target: _Target) -> None:
+    def _dequeue(self, target: Target) -> None:
         interval_seconds = self._intervals.get(target)
         if interval_seconds is not None:
             self._queues.get(interval_seconds, {}).pop(target, None)

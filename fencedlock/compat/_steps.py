@@ -9,9 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Coroutine
 from inspect import isawaitable
-from typing import Any, TypeVar, cast
-
-_T = TypeVar("_T")
+from typing import Any, cast
 
 _tasks: set[asyncio.Task[Any]] = set()
 """Strong references to our running tasks, because an event loop keeps only weak references.
@@ -20,22 +18,22 @@ The thread of each loop adds and discards its own tasks, in single operations an
 """
 
 
-async def result_of(call: Awaitable[_T] | _T) -> _T:
+async def result_of[T](call: Awaitable[T] | T) -> T:
     """Return the result of a call that was made to a blocking or an asynchronous object."""
-    return cast("_T", await call) if isawaitable(call) else call
+    return cast("T", await call) if isawaitable(call) else call
 
 
-def finish(steps: Coroutine[Any, Any, _T]) -> _T:
+def finish[T](steps: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that makes only blocking calls, and return its result."""
     try:
         steps.send(None)
     except StopIteration as end:
-        return cast("_T", end.value)
+        return cast("T", end.value)
     steps.close()
     raise TypeError("this lock needs a blocking Redis client: with redis.asyncio, use AsyncLock")
 
 
-def start_task(steps: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+def start_task[T](steps: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task that runs to completion even if the caller drops it."""
     task = asyncio.create_task(steps)
     _tasks.add(task)
@@ -43,7 +41,7 @@ def start_task(steps: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
     return task
 
 
-async def shielded(steps: Coroutine[Any, Any, _T]) -> _T:
+async def shielded[T](steps: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion, even if the caller is cancelled in the meantime."""
     task = start_task(steps)
     task.add_done_callback(_retrieve_exception)

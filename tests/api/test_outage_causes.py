@@ -212,7 +212,7 @@ def test_each_failed_seed_of_a_cluster_is_named(
     empty = own_server(cluster_enabled="yes")
     failures = {frozen.port: SILENT, free_port(): "refused", empty.port: "in the URL"}
     client = connect("redis+cluster://" + ",".join(f"127.0.0.1:{port}" for port in failures))
-    text = error_of(partial(acquire, client), *map(at, failures, failures.values()))
+    text = error_of(partial(acquire, client), *map(at, failures, failures.values(), strict=True))
     assert "check the address" not in text
 
 
@@ -291,4 +291,6 @@ def test_each_failed_host_of_postgresql_is_named(
         running.ping()
         primary.kill()
         for call in (partial(acquire, running), partial(acquire, connect(url)), held.renew):
-            assert "check the address" not in error_of(call, *map(at, failures, failures.values()))
+            assert "check the address" not in error_of(
+                call, *map(at, failures, failures.values(), strict=True)
+            )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from fencedlock.fencing._drivers.base import (
     Driver,
@@ -15,8 +15,6 @@ from fencedlock.fencing._drivers.base import (
     StepsTo,
     find_driver,
 )
-
-_Result = TypeVar("_Result")
 
 
 class StepRunner(ABC):
@@ -51,7 +49,7 @@ class StepRunner(ABC):
             f"one of {known}{self._other_connections}"
         )
 
-    def _run_blocking(self, driver: Driver, steps: StepsTo[_Result]) -> _Result:
+    def _run_blocking[Result](self, driver: Driver, steps: StepsTo[Result]) -> Result:
         """Run the steps with a synchronous driver, and return their result."""
         try:
             step = next(steps)
@@ -63,9 +61,9 @@ class StepRunner(ABC):
                 else:
                     step = steps.send(result)
         except StopIteration as end:
-            return cast("_Result", end.value)
+            return cast("Result", end.value)
 
-    async def _run_async(self, driver: Driver, steps: StepsTo[_Result]) -> _Result:
+    async def _run_async[Result](self, driver: Driver, steps: StepsTo[Result]) -> Result:
         """Run the steps with an asynchronous driver, and return their result."""
         try:
             step = next(steps)
@@ -77,7 +75,7 @@ class StepRunner(ABC):
                 else:
                     step = steps.send(result)
         except StopIteration as end:
-            return cast("_Result", end.value)
+            return cast("Result", end.value)
 
     def _perform(self, driver: Driver, step: Step) -> Any:
         if isinstance(step, Ending):

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from enum import Enum
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import fencedlock
 import fencedlock.asyncio
@@ -20,8 +20,6 @@ TTL_SECONDS = 600
 """No renewal is due during a test, so no renewal finds a loss that a release has missed."""
 
 PATIENCE_SECONDS = 60
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class End(Enum):
@@ -67,17 +65,17 @@ class Way:
 class Ways(list[Way]):
     """The rows of one module."""
 
-    def of(
+    def of[Function: Callable[..., Any]](
         self,
         *public_names: str,
         uses: str = "",
         end: End = End.RAISES,
         needs: Feature | None = None,
         is_cancelled_by_loss: bool = False,
-    ) -> Callable[[_Function], _Function]:
+    ) -> Callable[[Function], Function]:
         """Return a decorator that adds a row for each of these classes or decorators."""
 
-        def add(function: _Function) -> _Function:
+        def add(function: Function) -> Function:
             for name in public_names:
                 feature = Feature.SHARED_LOCKS if name in _SHARED else needs
                 self.append(

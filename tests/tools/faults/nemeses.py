@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 EVERYBODY = ("*",)
 MISBEHAVING_LEASES = 2.0
-Deed = Generator[Iterable[str], None, None]
+Deed = Generator[Iterable[str]]
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tests.tools.models.search import Rule, run
 
@@ -116,7 +116,7 @@ class World(NamedTuple):
     """The heir whose claim the heartbeat has closed, and has not looked at since, or 0."""
 
 
-Steps: TypeAlias = Iterator[tuple[str, World]]
+type Steps = Iterator[tuple[str, World]]
 
 
 class Model:

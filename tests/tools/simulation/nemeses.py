@@ -11,12 +11,12 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from tests.tools.simulation.run import Run
 
-Damage: TypeAlias = tuple[list[str], Callable[[], object]]
+type Damage = tuple[list[str], Callable[[], object]]
 EVERYBODY = ["*"]
 STALLING_SECONDS = 0.05
 """For how long ``break-and-stall`` delays new requests. Most holds end in this time."""

@@ -5,15 +5,15 @@ Each protocol lists only the fields that this library uses.
 
 from __future__ import annotations
 
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
-Message: TypeAlias = Any
+type Message = Any
 """A message whose class depends on the gRPC method."""
 
-Compare: TypeAlias = Any
+type Compare = Any
 """One condition of a transaction."""
 
-Operation: TypeAlias = Any
+type Operation = Any
 """One operation of a transaction, which etcd calls a ``RequestOp``."""
 
 

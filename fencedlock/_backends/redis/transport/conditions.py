@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from fencedlock._backends.redis.transport.wire import LineReply, Wire
 
-Ask: TypeAlias = Callable[[bytes], Any]
+type Ask = Callable[[bytes], Any]
 """Sends a packed command. Returns its reply, or None if the command is forbidden or unknown."""
 
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, TypeAlias
+from typing import Any
 
 from fencedlock.errors import BackendMisconfiguredError
 
-ClientConnection: TypeAlias = Any
+type ClientConnection = Any
 """A connection object of redis-py or valkey-py. The two packages have no common base class."""
 
 
