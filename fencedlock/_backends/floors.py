@@ -5,8 +5,6 @@ failover. Each client therefore remembers a lower bound for future tokens, the *
 with every acquire request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import AbstractContextManager
 

@@ -1,7 +1,5 @@
 """Checks of the arguments that all kinds of locks have in common."""
 
-from __future__ import annotations
-
 import functools
 import math
 import operator

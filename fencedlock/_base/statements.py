@@ -1,7 +1,5 @@
 """Catches a call that only prepares a ``with`` statement, but is used as if it had locked."""
 
-from __future__ import annotations
-
 import weakref
 from functools import partial
 from typing import NoReturn

@@ -9,8 +9,6 @@ that waits for input, and dies of any signal that is sent to the whole job. The 
 serve as the witness, because ``pkill -f fencedlock`` reaches the watchdog but not the command.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import subprocess

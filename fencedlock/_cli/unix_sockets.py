@@ -1,7 +1,5 @@
 """The Unix sockets through which an inner ``fencedlock run`` reaches an outer one."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import socket

@@ -5,8 +5,6 @@ it copies only the pickle's database. So a pickle decides neither where a passwo
 connection is encrypted.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

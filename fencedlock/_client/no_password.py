@@ -4,8 +4,6 @@ The error is raised when the client is used, because an error during unpickling 
 hang. Nothing is sent to the server, since libpq would offer it the password in ``PGPASSWORD``.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, NoReturn
 

@@ -1,7 +1,5 @@
 """The optional features of the library, and which of them a backend supports."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """``@limited`` runs a function under a permit of a semaphore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Finds the processes that have started this one."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Redis stores a hash compactly only if none of its fields and values has more tha
 id would be too long for that in hexadecimal.
 """
 
-from __future__ import annotations
-
 from binascii import a2b_base64, b2a_base64
 
 CHARACTER = "[0-9A-Za-z~@]"

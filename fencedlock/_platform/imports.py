@@ -5,8 +5,6 @@ in the heartbeat, during a fork or at exit, where an import can block or fail. A
 no alternative, because a process has only one, which belongs to the application.
 """
 
-from __future__ import annotations
-
 import sys
 import types
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ container. A process is therefore identified by its PID, its start time, and its
 digest of the host, boot and namespaces within which those two numbers are meaningful.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

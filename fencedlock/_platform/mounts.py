@@ -1,7 +1,5 @@
 """Tells whether other hosts may write to a folder. Only Linux reveals this."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

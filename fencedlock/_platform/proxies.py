@@ -4,8 +4,6 @@ Monitoring agents hand out proxies in place of connections and clients, and fram
 objects. ``type()`` returns the class of the proxy, so it must not be used to recognize them.
 """
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

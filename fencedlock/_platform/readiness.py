@@ -5,8 +5,6 @@ for the socket instead, and schedules the callback in the loop. All reading and 
 loop's thread, so the code that uses the socket is the same on every system.
 """
 
-from __future__ import annotations
-
 import select
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Single keys and escape sequences on a POSIX terminal or a Windows console."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

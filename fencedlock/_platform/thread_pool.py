@@ -1,7 +1,5 @@
 """A pool of service threads, for requests to several servers at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue

@@ -7,8 +7,6 @@ child, a process that ``multiprocessing`` has started, or an isolated subinterpr
 This module is the adapter for the private names that this needs.
 """
 
-from __future__ import annotations
-
 import _thread
 import functools
 import multiprocessing

@@ -1,7 +1,5 @@
 """Lets one thread interrupt the acquisition of another."""
 
-from __future__ import annotations
-
 from fencedlock._core.claims import Waker
 from fencedlock.errors import AcquireCancelledError
 

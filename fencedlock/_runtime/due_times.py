@@ -1,7 +1,5 @@
 """Keeps track of when the renewal of each hold, or the keepalive of each claim, is due."""
 
-from __future__ import annotations
-
 import math
 
 from fencedlock._core.claims import Claim, Hold

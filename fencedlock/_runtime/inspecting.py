@@ -1,7 +1,5 @@
 """Reads the state of locks from the server, and adds what only this client knows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The renewals or keepalives that are due, but have not fitted into a round trip yet."""
 
-from __future__ import annotations
-
 import heapq
 
 from fencedlock._core.claims import Claim, Hold

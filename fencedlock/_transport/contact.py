@@ -4,8 +4,6 @@ Before the first response, a sign of a wrong address fails at once. A timeout, e
 handshake, and a server that is loading are retried. Afterwards, every failure is an outage.
 """
 
-from __future__ import annotations
-
 
 class Contact:
     """Remembers that a server has responded at the address that a client was given.

@@ -1,7 +1,5 @@
 """When a server has last responded, which tells a slow call from an outage."""
 
-from __future__ import annotations
-
 from fencedlock._platform.clock import now_seconds
 
 SLOW_HANDSHAKE_SECONDS = 0.2

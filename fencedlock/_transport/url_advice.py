@@ -3,8 +3,6 @@
 The string itself is never quoted, because any part of it may be a password.
 """
 
-from __future__ import annotations
-
 import re
 
 from fencedlock.errors import ConfigurationError

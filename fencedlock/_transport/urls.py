@@ -6,8 +6,6 @@ rejects a list of hosts that contains an IPv6 address.
 Each pattern must take linear time, because no lease is renewed while it runs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Hashable

@@ -1,7 +1,5 @@
 """Renews the key of a redis-py lock in the background, if the lock sets ``renews``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

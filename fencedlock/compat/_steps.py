@@ -4,8 +4,6 @@ Such a function passes the result of each client call through :func:`result_of`.
 client it never suspends, so :func:`finish` can run the coroutine without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Coroutine
 from inspect import isawaitable

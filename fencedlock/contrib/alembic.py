@@ -1,7 +1,5 @@
 """A filter that keeps Alembic's autogenerate from dropping the tables of PostgreSQL's locks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import nullcontext

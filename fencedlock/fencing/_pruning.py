@@ -4,8 +4,6 @@ The time of a row has no index, which would cost every check another write. ``pr
 reads the whole table, in pages of its primary key.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import NamedTuple
 

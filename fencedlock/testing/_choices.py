@@ -1,7 +1,5 @@
 """Gives each choice of ``one_of()`` a name that is the same in every process and every list."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 from collections.abc import Mapping, Sequence

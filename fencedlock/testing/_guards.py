@@ -5,8 +5,6 @@ have to call is the function of the test. So until pytest's protocol begins for 
 resources, the test has a function that refuses to run.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Tells the users of the pytest plugin where its URL is set."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

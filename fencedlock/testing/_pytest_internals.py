@@ -4,8 +4,6 @@ If a release of pytest removes one of them, the test fails with a message that n
 without it could let two workers use the same resource.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

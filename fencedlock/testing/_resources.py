@@ -10,8 +10,6 @@ A resource that is missing in step 2 is not acquired then, because acquiring it 
 deadlock.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Collection, Iterable, Iterator

@@ -5,8 +5,6 @@ fixture in the note of that hold. The value therefore needs no other storage, an
 the maker does.
 """
 
-from __future__ import annotations
-
 import base64
 import faulthandler
 import inspect

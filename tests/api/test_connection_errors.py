@@ -3,8 +3,6 @@
 The clients would retry for longer than a test may take, so no test has to measure time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

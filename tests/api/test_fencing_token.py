@@ -1,7 +1,5 @@
 """FencingToken is an immutable value that is ordered among the tokens of the same lock."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """renew(), remaining(), token and the other members of RLock that only its holder may use."""
 
-from __future__ import annotations
-
 import pytest
 
 import fencedlock

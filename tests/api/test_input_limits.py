@@ -1,7 +1,5 @@
 """Each input has a limit, costs little CPU time below it, and is quoted only in part."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """A decorated function that returns a lazy result raises at each call. Other results pass."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import enum

@@ -1,7 +1,5 @@
 """The names that decorators make from arguments are the same in every process."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import functools

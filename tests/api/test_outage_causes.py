@@ -1,7 +1,5 @@
 """If no endpoint works, errors and the doctor give the failure of each, and no unfounded advice."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

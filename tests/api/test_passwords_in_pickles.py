@@ -1,7 +1,5 @@
 """A pickle carries no password. Its receiver uses its own, and only for the same server."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """client.ping() sends one request, waits for the response and returns the round-trip time."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -4,8 +4,6 @@ A name without an underscore is a promise to users, so adding one must be a deci
 decision, run ``python -m tests.api.test_public_names > tests/api/public_names.txt``.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Another spelling of a name, a namespace or a URL selects the same locks, or is refused."""
 
-from __future__ import annotations
-
 import enum
 import pickle
 from collections.abc import Callable

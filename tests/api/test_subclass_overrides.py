@@ -1,7 +1,5 @@
 """Subclasses of Semaphore, RWLock and Election can override default arguments."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A call that only prepares a ``with`` statement does not pass for an acquisition."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import warnings

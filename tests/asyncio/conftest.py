@@ -1,7 +1,5 @@
 """Overrides the ``client`` fixture, so that the asyncio tests run on every kind of server."""
 
-from __future__ import annotations
-
 import pytest
 
 import fencedlock

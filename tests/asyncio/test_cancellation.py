@@ -4,8 +4,6 @@
 shows how long the next waiter waited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

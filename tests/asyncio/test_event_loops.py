@@ -1,7 +1,5 @@
 """asyncio locks with multiple, blocked or closed event loops, and with uvloop and eager tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Other threads wake an event loop once for a group of tasks, and no interrupt loses a wake-up."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

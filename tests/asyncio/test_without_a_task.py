@@ -1,7 +1,5 @@
 """asyncio locks refuse a coroutine that no task runs, because they could not tell its owner."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ Each test runs as a user of its own, in a user namespace. The user has no entry 
 and the server of the person who runs the tests stays untouched.
 """
 
-from __future__ import annotations
-
 import secrets
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """A string from a console or from another library's settings works, or gets the right advice."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

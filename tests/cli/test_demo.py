@@ -1,7 +1,5 @@
 """``fencedlock demo``: its output, its errors and the cleanup of its workers."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """``fencedlock doctor``: its findings, output and exit status."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """``fencedlock run`` inside another run of the same lock."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """A password in the arguments does not stay in the process list."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Set ``FENCEDLOCK_RUNS=100`` for more iterations of the test with concurrent shells.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

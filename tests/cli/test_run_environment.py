@@ -1,7 +1,5 @@
 """``fencedlock run`` leaves the locks of its command where the command's environment puts them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

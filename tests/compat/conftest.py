@@ -1,7 +1,5 @@
 """Fixtures for the tests of the drop-in locks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 Set ``FENCEDLOCK_EXAMPLES=10000`` to run more sequences.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """django-redis and celery-redbeat on the drop-in for redis-py's lock."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

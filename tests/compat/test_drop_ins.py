@@ -1,7 +1,5 @@
 """The drop-in locks of ``fencedlock.compat``: interoperability, fencing tokens and renewal."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures that run each contract test once per backend and per kind of contender."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, closing

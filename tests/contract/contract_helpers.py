@@ -1,7 +1,5 @@
 """Server lists, constants and helpers that several contract test modules share."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Blocking locks in asyncio tasks: each task is an owner, and deadlocks raise an error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Changing the limit of a Semaphore, and reusing a name for another kind of lock."""
 
-from __future__ import annotations
-
 import itertools
 import pickle
 

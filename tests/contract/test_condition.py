@@ -1,7 +1,5 @@
 """threading.Condition works with Lock and RLock."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any, cast
 

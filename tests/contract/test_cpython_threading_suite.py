@@ -1,7 +1,5 @@
 """CPython's unmodified tests of Lock, RLock, Semaphore and Condition, run on our locks."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Generators decorated with ``exclusive`` or ``limited`` hold the lock until they finish."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """FairLock grants the lock in the order of arrival, and dead waiters do not delay others."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

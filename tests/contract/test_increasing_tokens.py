@@ -1,7 +1,5 @@
 """Fencing tokens increase with every hold, even after data loss, and raise_floor() raises them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A job of a thread pool does not reenter a lock that an earlier job has left held."""
 
-from __future__ import annotations
-
 import queue
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

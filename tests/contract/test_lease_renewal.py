@@ -1,7 +1,5 @@
 """Lease renewal when responses are lost or other requests fail."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The ``limited`` decorator: which nested calls share a permit."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``locks()`` reads many locks together, and reports each as ``inspect()`` does."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lock is owned by the lock object: any thread may release it, and it is not reentrant."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import threading

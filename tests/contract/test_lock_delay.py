@@ -1,7 +1,5 @@
 """``lock_delay=``: a lock stays closed after a lease that ended without a release."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """``max_hold=``: a lock that is held for too long is lost."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """MultiLock with many locks of one client: ordering, timeouts and interrupted releases."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

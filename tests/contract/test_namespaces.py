@@ -1,7 +1,5 @@
 """Two namespaces never share a lock, whatever their names and the names of their locks are."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest

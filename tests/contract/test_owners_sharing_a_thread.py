@@ -1,7 +1,5 @@
 """Lock ownership among contexts, requests and tasks that share one thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

@@ -1,7 +1,5 @@
 """The release of a lost lock raises LockLostError, or logs it with raise_on_release_error=False."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections.abc import AsyncGenerator, Callable, Generator

@@ -1,7 +1,5 @@
 """RWLock: the order of readers and writers, downgrade() and abandoned writes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

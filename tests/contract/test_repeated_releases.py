@@ -1,7 +1,5 @@
 """A release that has to be sent again counts as done only if the server knows that very release."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ``requires`` decorator and assert_held() check that the caller holds a lock."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

@@ -1,7 +1,5 @@
 """Fencing tokens of Semaphore and RWLock are a name and a number, so any fence can check them."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -4,8 +4,6 @@ The leases here are longer than the tests. The waiters ahead never take over, as
 other containers.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``LEASE_TRANSITIONS``, the state machine of a lease."""
 
-from __future__ import annotations
-
 import itertools
 
 from fencedlock._core.leases import LEASE_TRANSITIONS, LeaseEvent, LeaseState

@@ -11,8 +11,6 @@ The URLs in :class:`Addresses` are replaced with those of the test's servers. No
 changed, and ``FENCEDLOCK_URL`` is not set, so each page has to configure its own client.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

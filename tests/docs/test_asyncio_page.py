@@ -1,7 +1,5 @@
 """The lock around a thread in ``docs/howto/asyncio.rst``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """The recipe ``docs/examples/recipes/cache.py`` keeps working if the lock server fails."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

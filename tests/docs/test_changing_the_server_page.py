@@ -1,7 +1,5 @@
 """The steps of the guide "Change the lock server" work. The tests read them from the page."""
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

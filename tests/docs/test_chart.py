@@ -1,7 +1,5 @@
 """The chart on the benchmarks page matches the tables in ``docs/speed``."""
 
-from __future__ import annotations
-
 import re
 
 from tests.tools.benchmarks.chart import CHART, LOCKS, PANELS

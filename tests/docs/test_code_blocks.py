@@ -1,7 +1,5 @@
 """Every code block of the README and the documentation runs as pasted. See ``pages.py``."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The documented ``fencedlock run`` recipes that need more than one host."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """The commands on the pages for contributors run in a clone of the repository."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 No Kubernetes cluster is involved. The command of a manifest runs as a local process.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """``docs/howto/django.rst`` in its other setups, and its cache class for django-redis."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The examples that need the etcd3 package. ``tox run -e etcd3`` runs these tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

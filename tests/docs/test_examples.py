@@ -1,7 +1,5 @@
 """The complete examples and the tutorial give the results that their pages show."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

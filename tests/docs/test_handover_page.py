@@ -1,7 +1,5 @@
 """The handovers in ``docs/howto/recipes.rst`` and ``docs/examples/recipes/workflow_lock.py``."""
 
-from __future__ import annotations
-
 import json
 import runpy
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``tests/tools/faults/planned.py`` describes the runs that test the other steps of the page.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

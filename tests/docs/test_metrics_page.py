@@ -1,7 +1,5 @@
 """``docs/howto/metrics.rst`` lists every metric with its type."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -3,8 +3,6 @@
 The tables' tests run the code in the cells, with the real library on the left side.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

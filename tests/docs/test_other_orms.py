@@ -1,7 +1,5 @@
 """The examples for Peewee, Tortoise ORM and Pony write with a current token, and with no other."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The page "What fencedlock does in your process" names the threads of the package."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.programs import ROOT

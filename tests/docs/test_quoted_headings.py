@@ -1,7 +1,5 @@
 """The manual has each page and heading to which an error message or the doctor sends the user."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The reference has every public name, and docstrings describe every argument and result."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """The decorators work with Django and Celery as ``docs/howto/scheduled-jobs.rst`` says."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The documented schedulers neither repeat nor lose a run when another host takes over."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

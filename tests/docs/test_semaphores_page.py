@@ -1,7 +1,5 @@
 """The recipe for per-tenant limits in ``docs/howto/semaphores.rst``."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """The way to test a stale write in ``docs/fencing/index.rst`` works with every fence."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import closing

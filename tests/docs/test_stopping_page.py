@@ -1,7 +1,5 @@
 """The recipes ``docs/examples/recipes/stopping*.py``, with the jobs in other processes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 ``pytest -s tests/docs/test_streams_page.py`` shows how soon the permits are free.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The recipes ``docs/examples/recipes/clone_*.py``, in real projects on a real PostgreSQL."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from textwrap import dedent

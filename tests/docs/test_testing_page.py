@@ -1,7 +1,5 @@
 """The pytest examples and recipes of ``docs/howto/testing.rst``."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

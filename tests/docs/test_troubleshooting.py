@@ -3,8 +3,6 @@
 The page quotes with the role ``:samp:``, in which braces stand for a value.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

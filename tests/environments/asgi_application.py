@@ -1,7 +1,5 @@
 """ASGI app for test_holders_at_exit.py. Its lifespan closes the client, as the docs advise."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

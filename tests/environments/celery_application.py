@@ -3,8 +3,6 @@
 The worker itself sends the tasks once it is ready, and each task records its outcome.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -3,8 +3,6 @@
 The scenarios patch the standard library, fork from C or exit, so each needs its own process.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path

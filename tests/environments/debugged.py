@@ -4,8 +4,6 @@ WHEN says where the test's breakpoint is: ``at once`` is the first line of the b
 client's threads are just starting, and ``later`` is after they have renewed the lease.
 """
 
-from __future__ import annotations
-
 import sys
 
 import debugpy  # noqa: T100

@@ -3,8 +3,6 @@
 ``python -m tests.environments.finalizing URL NAME HISTORY`` prints the outcome of each attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -3,8 +3,6 @@
 It is run as ``python -m tests.environments.interpreting URL NAME CONFIGURATION``.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from typing import Any

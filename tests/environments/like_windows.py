@@ -1,7 +1,5 @@
 """Removes the APIs that Python lacks on Windows. Import this module before fencedlock."""
 
-from __future__ import annotations
-
 import _thread
 import concurrent.futures.thread  # noqa: F401 - it needs the fork hooks on this system
 import os

@@ -1,7 +1,5 @@
 """A program that applies nest-asyncio, and prints what two tasks get from each kind of lock."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

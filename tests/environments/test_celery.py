@@ -1,7 +1,5 @@
 """Locks in Celery workers: pools, soft time limits, shutdown and serialized errors."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

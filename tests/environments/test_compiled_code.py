@@ -1,7 +1,5 @@
 """A body that was compiled with Cython or mypyc runs under its lock, or else is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

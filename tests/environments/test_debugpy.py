@@ -1,7 +1,5 @@
 """A lock is renewed while debugpy has stopped the program at a breakpoint."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

@@ -3,8 +3,6 @@
 The child detects the fork, and becomes a separate client, or raises an error if that is not safe.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections.abc import Callable

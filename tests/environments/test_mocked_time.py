@@ -1,7 +1,5 @@
 """Locks work, and call no mock, while the application's tests replace the functions of ``time``."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

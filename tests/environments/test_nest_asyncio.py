@@ -1,7 +1,5 @@
 """Tasks exclude each other or get an error, although nest-asyncio hides them from asyncio."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

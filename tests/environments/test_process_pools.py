@@ -1,7 +1,5 @@
 """Process pool workers inherit the settings of configure(), or get an error that names the fix."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

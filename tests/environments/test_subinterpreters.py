@@ -1,7 +1,5 @@
 """Locks in subinterpreters: each has its own client, and they exclude each other."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 

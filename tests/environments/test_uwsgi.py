@@ -4,8 +4,6 @@ By default, uWSGI forks its workers from C after it has imported the application
 Python's fork hooks.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

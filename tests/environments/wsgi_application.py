@@ -3,8 +3,6 @@
 The client is created at import time. If ``USE_AT_IMPORT`` is set, it is also used then.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

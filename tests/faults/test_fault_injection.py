@@ -7,8 +7,6 @@ The rules limit how late a call or a renewal may be. Other slow tests can delay 
 beyond these limits, so the slow cases run alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

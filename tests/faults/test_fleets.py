@@ -1,7 +1,5 @@
 """A busy fleet recovers from deploys, rollbacks and server faults without manual steps."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

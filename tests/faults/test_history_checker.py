@@ -3,8 +3,6 @@
 Each ``tells_<rule>`` function builds a history that violates only that rule.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fault runs use new names, and use them again after the server has forgotten them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

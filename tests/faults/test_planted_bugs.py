@@ -3,8 +3,6 @@
 ``tests/simulation/test_simulation.py`` covers the planted bugs that can be simulated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Database and store fixtures for the fence tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: DJ008 - nobody prints these objects
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

@@ -1,7 +1,5 @@
 """SQLAlchemy ORM models for the accounts and history tables."""
 
-from __future__ import annotations
-
 from sqlalchemy import BigInteger, String
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 

@@ -1,7 +1,5 @@
 """Helpers for the PostgreSQLLockFence tests: a protected counter and SQL fault injection."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable

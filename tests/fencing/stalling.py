@@ -1,7 +1,5 @@
 """The worker process of the lost-update tests, in a separate module so that it starts quickly."""
 
-from __future__ import annotations
-
 import ctypes
 import random
 from contextlib import suppress

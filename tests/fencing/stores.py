@@ -1,7 +1,5 @@
 """Store adapters that run the same fenced account update through each SQL driver and ORM."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Alembic's autogenerate creates the fence table, and never drops a table of fencedlock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """The fence classes share one check() signature, and SQL fences also have create() and ddl()."""
 
-from __future__ import annotations
-
 import inspect
 from importlib import import_module
 

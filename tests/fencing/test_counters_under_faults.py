@@ -4,8 +4,6 @@ Set ``FENCEDLOCK_COUNT_SECONDS=600`` for a longer run. Pass ``-rP`` to see the o
 overhead of a check.
 """
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import os

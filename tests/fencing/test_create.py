@@ -1,7 +1,5 @@
 """A program can call ``create()`` at each start, with only the privileges of ``check()``."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

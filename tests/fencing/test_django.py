@@ -1,7 +1,5 @@
 """DjangoFence: its app and migration, custom table names, and the portable SQL fallback."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 

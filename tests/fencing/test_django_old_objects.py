@@ -1,7 +1,5 @@
 """A checked Django transaction refuses to write an object that was loaded before the check."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import unittest

@@ -4,8 +4,6 @@ A step is the moment before or after a call that uses the disk. To try another f
 folder on it as ``--basetemp``.
 """
 
-from __future__ import annotations
-
 import itertools
 import signal
 import sys

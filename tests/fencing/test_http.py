@@ -1,7 +1,5 @@
 """WSGIFencing, ASGIFencing, and the client hooks TokenHeader and raise_if_stale()."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """With every fence, the release of a lost lock raises LockLostError after an accepted check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Every fence accepts the tokens of a memory:// client, and refuses those that are stale."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Users can unit-test code that calls MongoFence.update() with mongomock."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError

@@ -1,7 +1,5 @@
 """MySQLFence on MariaDB: character sets, isolation, cursor classes and concurrent inserts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """MySQLFence on a three-node Galera cluster."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shutil

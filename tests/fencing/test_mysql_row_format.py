@@ -1,7 +1,5 @@
 """The fence table on a server whose default row format allows only short keys."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A check fails if its transaction can't see an earlier checked transaction of the resource."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Six writers update each store, and one of the writers is frozen repeatedly.
 """
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """PostgreSQLFence: protected tables, privileges, isolation levels and drivers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """PostgreSQLFence behind PgBouncer in transaction pooling mode."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shutil

@@ -4,8 +4,6 @@ Each scenario runs at all isolation levels, directly and through PgBouncer. The 
 faults in the SQL functions, and requires a scenario to catch each fault.
 """
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 from collections.abc import Iterator

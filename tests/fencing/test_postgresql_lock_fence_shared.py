@@ -4,8 +4,6 @@ The first scenarios run at all isolation levels on each server, and the others a
 server. The last test plants faults in the SQL, and requires a scenario to catch each fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """RedisFence: fenced writes, Lua scripts and MULTI transactions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

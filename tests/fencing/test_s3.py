@@ -1,7 +1,5 @@
 """S3Fence on SeaweedFS."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The fences on PostgreSQL use the search path only for the table names that they are given."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any

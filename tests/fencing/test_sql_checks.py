@@ -1,7 +1,5 @@
 """check() accepts and rejects the same tokens in every SQL fence."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A SQL fence with ``strict=True`` detects reads that precede the check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

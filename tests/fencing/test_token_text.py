@@ -1,7 +1,5 @@
 """str(FencingToken) round-trips through parse(), and can't bypass a token comparison in SQL."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

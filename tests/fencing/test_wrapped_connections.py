@@ -1,7 +1,5 @@
 """Fences keep all their safeguards under a tracer, behind proxies and pools, and with pysqlite3."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 The example project covers the ordinary test runs.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``Client.statistics()`` and its export to Prometheus and OpenTelemetry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """OpenTelemetry's metrics for several clients and providers."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

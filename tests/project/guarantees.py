@@ -5,8 +5,6 @@ checks that no guarantee is missing here, that these tests exist, and that the s
 one test of each guarantee on Redis, etcd and PostgreSQL.
 """
 
-from __future__ import annotations
-
 TESTS: dict[str, dict[str, list[str]]] = {
     "Mutual exclusion": {
         "tests/contract/test_rlock.py": [

@@ -1,7 +1,5 @@
 """The benchmarks run, and do not need the libraries that they compare fencedlock with."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

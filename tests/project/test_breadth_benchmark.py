@@ -1,7 +1,5 @@
 """The benchmark of all features runs, and sorts its table. No time is asserted."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

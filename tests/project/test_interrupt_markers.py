@@ -1,7 +1,5 @@
 """The markers in the package agree with the essay in ``_platform/interrupts.py``."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """The rules for the structure of the code that ``import-linter`` does not check."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The contents of the wheel and the sdist, and the page for the package index."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Each guarantee names its tests, and the files and tests that the project mentions exist."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

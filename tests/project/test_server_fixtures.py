@@ -1,7 +1,5 @@
 """The servers of the test suite: the ports that they get, and the report after a crash."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """``FENCEDLOCK_PROGRAMS`` decides which builds of the lock servers the tests use."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

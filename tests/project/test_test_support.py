@@ -1,7 +1,5 @@
 """What the helpers of the tests do to make failures rare, and to explain those that remain."""
 
-from __future__ import annotations
-
 import math
 import random
 import threading

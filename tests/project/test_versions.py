@@ -1,7 +1,5 @@
 """The release checks try the oldest release of each dependency that ``pyproject.toml`` allows."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """A ``server`` fixture for all server families, and helpers for tests that close clients."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

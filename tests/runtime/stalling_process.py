@@ -1,7 +1,5 @@
 """A program whose calls are interrupted by a pause. See ``test_stalls.py``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """``acquire`` returns False only if a server has said that the lock is busy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``Client.close`` lets a concurrent ``release`` finish, and reports no false loss."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any

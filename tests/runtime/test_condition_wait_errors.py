@@ -1,7 +1,5 @@
 """``threading.Condition`` stays usable after ``wait`` fails because of its ``RLock``."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Signals and other tasks do not extend the timeout of a call to an unresponsive server."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

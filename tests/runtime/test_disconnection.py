@@ -1,7 +1,5 @@
 """A holder whose connection breaks verifies its hold, long before its next renewal is due."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

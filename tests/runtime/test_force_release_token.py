@@ -1,7 +1,5 @@
 """A backend's ``force_release`` frees a lock only if it is given the holder's token."""
 
-from __future__ import annotations
-
 import fencedlock
 from tests.runtime import helpers
 

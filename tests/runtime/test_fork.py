@@ -1,7 +1,5 @@
 """After ``os.fork``, the child owns none of its parent's locks, and can use its clients."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The first call of a new client respects its timeout while all servers are frozen."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

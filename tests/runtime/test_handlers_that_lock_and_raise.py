@@ -3,8 +3,6 @@
 The statement must release exactly the level that it has acquired.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The heartbeat thread does not wake up while its client has no holders or waiters."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

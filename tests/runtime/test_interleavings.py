@@ -1,7 +1,5 @@
 """Runs ``interleavings.py``, which checks shared client state in every thread interleaving."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Internal mutexes and ``Event`` stay consistent when a signal handler raises an exception."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

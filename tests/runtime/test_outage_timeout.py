@@ -1,7 +1,5 @@
 """A short outage_timeout limits all calls, but does not mistake a slow server for a dead one."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

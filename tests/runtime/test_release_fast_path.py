@@ -1,7 +1,5 @@
 """The fast path ``Hold.take_from_owner`` has the same effect as the general state transition."""
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from types import SimpleNamespace

@@ -6,8 +6,6 @@ else stays blocked, and the lock becomes free long before its lease would end.
 The tests try a sample of the pairs of interruption points. ``FENCEDLOCK_EVERY_PAIR=1`` tries all.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Runs ``stress.py`` for a few seconds, and shows that it notices failures."""
 
-from __future__ import annotations
-
 import pytest
 
 import fencedlock

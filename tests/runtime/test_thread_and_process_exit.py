@@ -1,7 +1,5 @@
 """A lock becomes free when the thread or process that holds it exits without a release."""
 
-from __future__ import annotations
-
 import multiprocessing
 import subprocess
 import sys

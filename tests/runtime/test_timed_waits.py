@@ -1,7 +1,5 @@
 """No module calls ``SimpleQueue.get`` with a timeout. This guards against a hang in CPython."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each way of holding a lock, for ``test_second_interrupt.py`` and ``stress_interrupts.py``."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor

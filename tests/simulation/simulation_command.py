@@ -1,7 +1,5 @@
 """Runs ``python -m tests.tools.simulation`` for the tests."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

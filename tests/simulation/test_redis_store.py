@@ -1,7 +1,5 @@
 """The simulated ``RedisStore`` gives the same replies as a real Redis server."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

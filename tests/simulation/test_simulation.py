@@ -3,8 +3,6 @@
 ``FENCEDLOCK_SIMULATION_MINUTES=10 pytest tests/simulation`` runs for longer.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

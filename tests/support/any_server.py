@@ -1,7 +1,5 @@
 """Makes a lock server of any kind: Redis in any topology, etcd, PostgreSQL, or none at all."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import subprocess

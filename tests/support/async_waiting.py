@@ -1,7 +1,5 @@
 """Ways for a task to wait for an event."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -2,8 +2,6 @@
 the test session.
 """
 
-from __future__ import annotations
-
 import getpass
 import json
 import os

@@ -1,7 +1,5 @@
 """A shortcut for the tests of detached locks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import fencedlock

@@ -1,7 +1,5 @@
 """Lets one test run with each drop-in class, whether it blocks or is awaited."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Executors whose threads stand for the threads of a program, and not for those of a pool."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The types of the fixtures that make something."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import fencedlock

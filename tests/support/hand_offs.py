@@ -1,7 +1,5 @@
 """A check that a release notifies the next waiter, which does not depend on the machine's speed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

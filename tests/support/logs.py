@@ -1,7 +1,5 @@
 """Helpers for tests that check the log."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -11,8 +11,6 @@ that a backend cannot run, and reduces the combinations of each test's parameter
   marked as ``exhaustive``.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from pathlib import Path

@@ -5,8 +5,6 @@ table has five migrations: one creates it, and the others add a column, add an i
 column and add a foreign key.
 """
 
-from __future__ import annotations
-
 from contextlib import redirect_stdout
 from io import StringIO
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds PostgreSQL's programs and runs them, as ``nobody`` if the tests run as root."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Imitates the default event loop of Windows, which cannot watch sockets."""
 
-from __future__ import annotations
-
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A program that a test starts as a separate process, and talks to line by line."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -13,8 +13,6 @@ keeps the others until :meth:`Proxy.deliver_replies`.
 ``round_trip_seconds`` makes the server a distant one. That works for any protocol, including gRPC.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Makes a release slow, as if it waited behind many other requests."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The tests take each kind of lock server from ``$FENCEDLOCK_PROGRAMS/<kind>/bin``
 exists, and otherwise from a wheel or from the system.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

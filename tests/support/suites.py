@@ -1,7 +1,5 @@
 """Real runs of pytest with the plugin, which write what they do to a file."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

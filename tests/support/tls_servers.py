@@ -1,7 +1,5 @@
 """Lock servers of each kind that are reached over TLS, and whose connections a test can cut."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial

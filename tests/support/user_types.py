@@ -3,8 +3,6 @@
 mypy fails on a "type: ignore" that is not needed, so each one asserts that a mistake is reported.
 """
 
-from __future__ import annotations
-
 from typing import assert_type
 
 import fencedlock

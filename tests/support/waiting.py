@@ -1,7 +1,5 @@
 """Ways to wait for an event, so that no test sleeps for a guessed time."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import math

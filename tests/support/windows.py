@@ -5,8 +5,6 @@ fixtures, functions and programs in strings of its own module that it uses. Othe
 run are listed in ``SKIPPED``. Tests that need a missing server skip themselves, as on any system.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from fnmatch import fnmatchcase

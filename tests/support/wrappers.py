@@ -1,7 +1,5 @@
 """The kinds of proxy that monitoring agents, frameworks and applications put around an object."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 ``test_other_plugins.py`` repeats the main cases with real plugins.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from textwrap import dedent

@@ -1,7 +1,5 @@
 """A test that starts pytest, which needs what the run of that test holds."""
 
-from __future__ import annotations
-
 from textwrap import dedent
 
 import pytest

@@ -1,7 +1,5 @@
 """``memory://`` is lightweight and local to one process. The contract tests also run on it."""
 
-from __future__ import annotations
-
 import pickle
 import queue
 import subprocess

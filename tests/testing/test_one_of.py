@@ -1,7 +1,5 @@
 """``one_of()`` with scopes, in real runs of pytest."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import os

@@ -4,8 +4,6 @@
 unless its plugin is installed.
 """
 
-from __future__ import annotations
-
 import configparser
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The private attributes of pytest that the plugin relies on."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencedlock.testing._pytest_internals import definition_of, fixtures_of, parameters_of_test

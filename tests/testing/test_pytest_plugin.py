@@ -3,8 +3,6 @@
 Each test starts real pytest runs, which record their events in a file.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """``lose()`` and ``hold_elsewhere()``, which simulate lost and busy locks in tests."""
 
-from __future__ import annotations
-
 import pytest
 
 import fencedlock

@@ -11,8 +11,6 @@ and the tables are empty. A single stuck caller therefore stops all progress, an
 can't rescue it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import faulthandler

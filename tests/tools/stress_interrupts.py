@@ -5,8 +5,6 @@ This takes minutes, so its name keeps it out of the test suite. Run it with
 deterministic version.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

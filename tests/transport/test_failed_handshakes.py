@@ -1,7 +1,5 @@
 """A timeout quotes the latest failed handshake, whose own caller may have left before it failed."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

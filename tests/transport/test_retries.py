@@ -1,7 +1,5 @@
 """The backoff, when retries stop, which error is raised, and when a queued request leaves."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Errors tell a pause or an overload of the process from a failure of the server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The time rule as tables, on fake clocks: who counts as busy, and which repeats a call gets."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 from typing import NamedTuple

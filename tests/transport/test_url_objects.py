@@ -1,7 +1,5 @@
 """connect() accepts the URL objects of SQLAlchemy, pydantic and urllib."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from urllib.parse import urlsplit

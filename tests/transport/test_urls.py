@@ -3,8 +3,6 @@
 An invalid URL is rejected before any I/O. No repr, error or log message shows a password.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import logging

@@ -9,8 +9,6 @@ The guardian waits for the exclusive lock. As long as there are users, the guard
 other server from starting, because a server that does not know the leases would grant held locks.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import hashlib

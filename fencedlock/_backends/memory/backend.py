@@ -1,7 +1,5 @@
 """The in-memory backend of one client."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor

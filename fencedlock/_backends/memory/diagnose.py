@@ -1,7 +1,5 @@
 """What ``fencedlock doctor`` would report about ``memory://``."""
 
-from __future__ import annotations
-
 from fencedlock._core.diagnosis import Diagnosis
 
 

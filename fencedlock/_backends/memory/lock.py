@@ -1,7 +1,5 @@
 """The client's side of the operations on one in-memory lock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

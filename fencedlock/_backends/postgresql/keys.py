@@ -4,8 +4,6 @@ All text is percent-encoded to printable ASCII without quotes and backslashes. I
 stored in a database of any encoding, and is safe inside an SQL literal under any server setting.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 

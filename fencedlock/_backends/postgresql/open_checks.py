@@ -12,8 +12,6 @@ The wait is not skipped for all threads of a process. Under Django's ``ATOMIC_RE
 would then hold the lock before the previous holder had committed.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from asyncio import current_task

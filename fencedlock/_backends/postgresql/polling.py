@@ -7,8 +7,6 @@ There is no mutex. A waiter enters before it looks for the first, and leaves bef
 next, so one of two threads always sees the other. Each keepalive looks again.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from collections.abc import Callable

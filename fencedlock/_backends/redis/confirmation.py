@@ -5,8 +5,6 @@ must therefore write before each reply that promises something, even if it finds
 copy of the request has done the work. That copy may have come through another connection.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from fencedlock._backends.redis.replicas import Replicas

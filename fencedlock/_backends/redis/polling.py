@@ -8,8 +8,6 @@ Sharded Pub/Sub would not help if the permission is missing, and ``BLPOP`` would
 for each waiter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 

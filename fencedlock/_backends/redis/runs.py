@@ -1,7 +1,5 @@
 """What a client knows of one run of a server, from its start to its end."""
 
-from __future__ import annotations
-
 from fencedlock._backends.redis.replicas import Replicas
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendMisconfiguredError

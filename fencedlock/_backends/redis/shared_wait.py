@@ -1,7 +1,5 @@
 """Lets the tasks of one event loop share their wait for replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

@@ -9,8 +9,6 @@ changed the data since the program read it.
 Only the thread or task that uses a connection changes its guard, so there is no mutex.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs the statements of a fence on the driver of a connection, and explains their errors."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, cast
 

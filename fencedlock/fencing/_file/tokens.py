@@ -1,7 +1,5 @@
 """The SQLite database in which ``FileFence`` keeps the tokens of one file."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ Each entry of the weak collections belongs to one connection or transaction, whi
 only one thread to use at a time, so there is no mutex.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ On PostgreSQL, MySQL and SQLite it is the table that ``ddl()`` of the dedicated 
 Alembic would not write an import for any other type into a migration.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import (

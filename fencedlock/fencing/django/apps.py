@@ -1,7 +1,5 @@
 """The configuration of the app ``"fencedlock.fencing.django"``, for INSTALLED_APPS."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 __all__ = ["FencingConfig"]

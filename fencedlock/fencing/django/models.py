@@ -1,6 +1,6 @@
 """A Django model of the fence table. Use it to read the table; only fences should write to it."""
 
-from __future__ import annotations
+from __future__ import annotations  # or inspect would evaluate types that only checkers have
 
 from datetime import datetime
 from typing import TYPE_CHECKING, Any

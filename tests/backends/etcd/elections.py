@@ -1,7 +1,5 @@
 """Ways to begin a new Raft term."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

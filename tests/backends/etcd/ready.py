@@ -1,7 +1,5 @@
 """Creates clients of the real ``etcd3`` package, if it can be imported."""
 
-from __future__ import annotations
-
 import warnings
 from importlib import import_module
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """``Semaphore`` and ``RWLock`` on etcd when a client's transactions are delayed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

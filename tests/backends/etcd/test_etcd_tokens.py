@@ -1,7 +1,5 @@
 """Fencing tokens on etcd: ``raise_floor()``, and a revision that decreases after data loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

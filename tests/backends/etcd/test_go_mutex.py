@@ -1,7 +1,5 @@
 """``etcdctl lock``, which uses Go's ``concurrency.Mutex``, shares a queue with our locks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The layout of a lock's keys on etcd, and the encoding of entries and floors."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

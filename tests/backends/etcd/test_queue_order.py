@@ -1,7 +1,5 @@
 """``Queue.admitted()`` decides which waiters may acquire the lock. These tests need no server."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Functions that the etcd tests run in waiting threads."""
 
-from __future__ import annotations
-
 import pytest
 
 import fencedlock

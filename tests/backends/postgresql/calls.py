@@ -1,7 +1,5 @@
 """Direct calls of the SQL functions, without a client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fencedlock._backends.postgresql.schema import DDL

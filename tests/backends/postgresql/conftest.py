@@ -1,7 +1,5 @@
 """Server and database fixtures for the PostgreSQL-specific tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A database that belongs to one test, on a server that several tests share."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from contextlib import closing

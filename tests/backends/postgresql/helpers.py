@@ -1,7 +1,5 @@
 """Helpers that several PostgreSQL test modules share."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """While the synchronous standby is down, requests neither succeed nor pile up on the server."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

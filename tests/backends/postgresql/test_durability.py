@@ -1,7 +1,5 @@
 """Durability of locks and tokens across PostgreSQL crashes, failovers, outages and clock steps."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

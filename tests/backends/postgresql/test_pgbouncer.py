@@ -1,7 +1,5 @@
 """Locks behind PgBouncer: session state, notifications and restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Behind Pgpool-II, every statement reaches the primary, and the doctor names unsafe settings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Polling on PostgreSQL: which waiters poll, how often, and when they lose their turn."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The findings of ``fencedlock doctor`` on PostgreSQL and behind PgBouncer."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

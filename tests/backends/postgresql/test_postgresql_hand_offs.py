@@ -1,7 +1,5 @@
 """Hand-offs on PostgreSQL: notifications, the listener, and the order of waiters."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Lock names and namespaces on PostgreSQL stay distinct, whatever characters they contain."""
 
-from __future__ import annotations
-
 import pytest
 
 import fencedlock

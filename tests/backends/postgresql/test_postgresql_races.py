@@ -1,7 +1,5 @@
 """Race conditions in the SQL functions, reproduced by calling the functions step by step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The record of releases is exact, and a repeated release reads only a part of it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Renewals on PostgreSQL when a client holds so many locks that it needs many round trips."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """On a 300 ms link to PostgreSQL, waiting for a lock does not block the renewal of other locks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """After a crash that promotes an asynchronous standby, locks are busy for one lease."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

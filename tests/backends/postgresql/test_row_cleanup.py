@@ -1,7 +1,5 @@
 """The rows of idle names are removed, and the row of a busy name is replaced now and then."""
 
-from __future__ import annotations
-
 import pytest
 
 import fencedlock

@@ -1,7 +1,5 @@
 """The tables and functions are created at first use, or by a migration, in any database."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Locks keep working while a later release upgrades the schema."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The rows of ``Semaphore`` and ``RWLock`` on PostgreSQL: consistency, expiry and durability."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

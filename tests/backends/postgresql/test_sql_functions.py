@@ -1,7 +1,5 @@
 """Rules of the SQL functions that a client's requests rarely reveal."""
 
-from __future__ import annotations
-
 from tests.backends.postgresql.calls import EXCLUSIVE, HOUR_US, READ, SECOND_US, Calls
 
 

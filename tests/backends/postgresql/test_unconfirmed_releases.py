@@ -1,7 +1,5 @@
 """A release does not wait for the disk. Its client confirms it later, or repeats it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The fixtures that several tests of Redis share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

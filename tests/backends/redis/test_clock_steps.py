@@ -1,7 +1,5 @@
 """Leases and fencing tokens when the clock of a Redis server, which both depend on, jumps."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

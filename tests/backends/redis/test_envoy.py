@@ -1,7 +1,5 @@
 """A server behind Envoy's Redis filter is refused. The proxy replays a response of Envoy 1.40."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

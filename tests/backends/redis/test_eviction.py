@@ -1,7 +1,5 @@
 """A server that is also a cache can't evict a held lock, or is refused."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

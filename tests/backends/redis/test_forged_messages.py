@@ -3,8 +3,6 @@
 The forger may publish and subscribe, but has no access to any key.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

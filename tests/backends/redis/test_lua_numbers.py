@@ -1,7 +1,5 @@
 """Scripts pass only strings to commands. Redis 7.2.0 to 7.2.4 write a round number as ``1e+8``."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Waiters keep their order after a failover, and dead waiters are still skipped."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The hash of waiters expires no later than the queue, whose entries lead to its fields."""
 
-from __future__ import annotations
-
 import pytest
 
 from fencedlock._backends.redis.scripts import keys_of, lock_key, scripts_of

@@ -1,7 +1,5 @@
 """The load that many waiters or holders put on a Redis server, in commands and bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """``release(keep=...)`` on Redis: maxmemory, the notification of waiters, and key expiry."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The heartbeat sends the renewals of several locks in one round trip."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

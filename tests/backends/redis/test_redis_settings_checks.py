@@ -1,7 +1,5 @@
 """``check_settings()`` and ``fencedlock doctor`` warn of unsafe Redis settings."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

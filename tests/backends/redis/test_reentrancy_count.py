@@ -1,7 +1,5 @@
 """The hash of a held lock has the field ``count`` from the first acquisition on."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 There is one floor for all locks, and one for each lock whose token is ahead of the server's clock.
 """
 
-from __future__ import annotations
-
 from fencedlock._backends.floors import MAX_LIFTED, Floors
 
 NOW_US = 1_795_000_000_000_000

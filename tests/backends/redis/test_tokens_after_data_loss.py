@@ -1,7 +1,5 @@
 """Fencing tokens keep increasing after a Redis server loses its data."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 The servers are set up with plain commands, because the methods of redis-py differ between versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

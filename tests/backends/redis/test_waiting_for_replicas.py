@@ -1,7 +1,5 @@
 """Under default settings, a grant counts only once the replicas that are online have it."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

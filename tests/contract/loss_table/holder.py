@@ -1,7 +1,5 @@
 """A row of the table, and the holder that acts it out and records what it is told."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """The rows for asyncio. ``threads.py`` has the same rows for threads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

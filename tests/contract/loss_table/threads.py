@@ -1,7 +1,5 @@
 """The rows for threads. ``tasks.py`` has the same rows for asyncio."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

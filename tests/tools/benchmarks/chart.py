@@ -1,7 +1,5 @@
 """Draws ``docs/speed/chart.svg`` from the published tables. Run it with ``tox run -e chart``."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple

@@ -14,8 +14,6 @@ The migrations are generated, and each has one operation. The stack ``wagtail`` 
 of that package instead, and is not run by default, because it needs ``pip install wagtail``.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import os

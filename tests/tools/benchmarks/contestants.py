@@ -1,7 +1,5 @@
 """The locks that ``overview.py`` compares."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

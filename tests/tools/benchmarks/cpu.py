@@ -1,7 +1,5 @@
 """Reads the CPU time of processes, and pins processes to one CPU."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

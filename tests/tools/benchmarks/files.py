@@ -3,8 +3,6 @@
 Usage: python -m tests.tools.benchmarks.files
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import tempfile

@@ -1,7 +1,5 @@
 """Measures hand-offs of a contended lock between processes, with an empty critical section."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable

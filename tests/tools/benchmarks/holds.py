@@ -3,8 +3,6 @@
 Usage: python -m tests.tools.benchmarks.holds [COUNT ...]
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

@@ -1,7 +1,5 @@
 """A proxy process that simulates a network with latency."""
 
-from __future__ import annotations
-
 import multiprocessing
 import select
 import socket

@@ -3,8 +3,6 @@
 Usage: python -m tests.tools.benchmarks.listing [--against CHECKOUT] [SERVER ...]
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

@@ -7,8 +7,6 @@ The servers and the workers are pinned to one CPU. Each round has new workers, b
 processes differ in speed by their layout in memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 Usage: python -m tests.tools.benchmarks.overview
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -1,7 +1,5 @@
 """The compared libraries that may be missing. Each benchmark selects its locks here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from importlib.util import find_spec
 

@@ -8,8 +8,6 @@ A turn is one durable acquisition of a ``FairLock``, its section and its release
 advisory lock around one durable ``UPDATE``.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -1,7 +1,5 @@
 """Measures the record that a released name leaves on Redis, for ``new_names.py``."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import tempfile

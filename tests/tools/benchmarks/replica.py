@@ -3,8 +3,6 @@
 Usage: python -m tests.tools.benchmarks.replica
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

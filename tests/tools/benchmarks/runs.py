@@ -1,7 +1,5 @@
 """Publishes the table of a benchmark, and prints the versions that it was measured with."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

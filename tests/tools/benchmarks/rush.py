@@ -6,8 +6,6 @@ Each measurement has a new server, and a new gunicorn worker with gevent that ru
 ``rush_worker.py``. Run it on an idle machine, where the worker has a CPU to itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

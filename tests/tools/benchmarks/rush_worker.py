@@ -3,8 +3,6 @@
 This file imports nothing from the tests, so that it can run with the package of another checkout.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

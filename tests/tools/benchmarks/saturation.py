@@ -5,8 +5,6 @@ Usage: python -m tests.tools.benchmarks.saturation [--against OTHER] [SERVER ...
 Run it on an idle machine. Other load changes how threads get the GIL, and hides a lock convoy.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

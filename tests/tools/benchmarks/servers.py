@@ -5,8 +5,6 @@ waits for the disk. Its files are in the temporary folder. If that folder is kep
 ``TMPDIR`` to a folder on a disk. All connections use TCP.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -3,8 +3,6 @@
 Usage: python -m tests.tools.benchmarks.shared_locks [--against OTHER] [WORKLOAD ...]
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from functools import partial

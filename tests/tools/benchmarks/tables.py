@@ -1,7 +1,5 @@
 """Tables, which are printed as Markdown and stored as CSV."""
 
-from __future__ import annotations
-
 import csv
 import re
 import statistics

@@ -7,8 +7,6 @@ Each ratio comes from two adjacent blocks, so slow changes of the machine's spee
 the remaining noise, compare a checkout with itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -6,8 +6,6 @@ such as "0.5" or "100 turns", it then runs its workload for that many seconds or
 the measurements.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Inject faults (nemeses) into real servers, singly and combined, and check the history."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -4,8 +4,6 @@ Each block is recorded as an operation, so that the rules excuse only the caller
 that it has really delayed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -4,8 +4,6 @@ Contenders are also affected by network and process faults, which excuse lost lo
 abandoned sessions. A bystander has no such excuses, so the rules can check it strictly.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

@@ -3,8 +3,6 @@
 This uses libfaketime, under which Python's own sleep functions do not work.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.servers import has_redis_server

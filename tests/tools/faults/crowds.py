@@ -1,7 +1,5 @@
 """``--crowded``: makes a few contenders use the library's code paths for many waiters."""
 
-from __future__ import annotations
-
 from fencedlock._backends.etcd.backend import EtcdBackend
 from fencedlock._core.backend import Backend
 

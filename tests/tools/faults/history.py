@@ -3,8 +3,6 @@
 Each process logs one line per event, with a timestamp from a clock that the whole host shares.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

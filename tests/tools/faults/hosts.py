@@ -1,7 +1,5 @@
 """Network namespaces that make local processes appear to run on another host."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

@@ -5,8 +5,6 @@ it injects the fault and yields again. Finally it undoes the fault, whatever has
 between. Server-specific nemeses are in :mod:`tests.tools.faults.targets`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Time is divided into short windows, each with one name that all contenders agree
 window has a new name. The windows in between repeat a name whose record should be gone by now.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 import re

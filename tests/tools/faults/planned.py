@@ -5,8 +5,6 @@ servers are healthy again, and they run one at a time. The contenders give a cal
 they take short turns with the contended locks, detach and keep none, and are not killed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING

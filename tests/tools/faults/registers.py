@@ -1,7 +1,5 @@
 """Registers in real stores. Contenders write to them under a lock and behind a fence."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@
 every lock is known before and after each step, and the model has to make the same step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Writes the results of runs as a table for the documentation."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One run: starts servers, contenders, nemeses and a witness, and checks the recorded history."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

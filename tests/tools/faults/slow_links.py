@@ -4,8 +4,6 @@ Neither is recorded as a fault, because a fault excuses everything that happens 
 excuses nothing, and a forced release excuses only the loss of the hold that it has ended.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 ``test_history_checker.py`` compares the rules with these implementations.
 """
 
-from __future__ import annotations
-
 import itertools
 
 from tests.tools.faults.history import OK, UNKNOWN, History, Hold, Operation

@@ -1,7 +1,5 @@
 """Builds synthetic histories, event by event, for the tests of the rules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.tools.faults.history import FAIL, INVOKE, NOTE, OK, UNKNOWN, Event, History

@@ -4,8 +4,6 @@ A link forwards bytes without parsing them, so it works with any server. Tests o
 :mod:`tests.support.proxy` and :mod:`tests.support.etcd_proxy`, which parse requests and responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

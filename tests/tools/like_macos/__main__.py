@@ -3,8 +3,6 @@
 This changes the virtual environment in which it runs, so leave it to tox.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

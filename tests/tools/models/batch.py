@@ -8,8 +8,6 @@ Each contender makes one claim. If the claim is closed, the other contenders sta
 that would replace it. The backlog has no order, which allows more than the library does.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from itertools import chain

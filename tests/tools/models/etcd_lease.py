@@ -3,8 +3,6 @@
 ``etcd_lock.py`` assumes this. The number of contenders does not matter here.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ PostgreSQL's locks for granted. In particular, ``FOR KEY SHARE`` fails if the ro
 ``FOR UPDATE`` and then updated since the snapshot.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ The model takes PostgreSQL's locks for granted. In particular, ``FOR KEY SHARE``
 deletion that has not been committed, and fails if the row was deleted since the snapshot.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from itertools import combinations

@@ -7,8 +7,6 @@
 So a server responds at once here. Only the withdrawal of a claim may arrive at any time.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -7,8 +7,6 @@ once and clients send no floor, so only the server keeps the tokens in order.
 The model describes ``lua/forgetting.lua``. The long TTL never ends here.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

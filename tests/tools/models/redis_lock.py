@@ -8,8 +8,6 @@ the library's scripts with these functions (``tests/simulation/``). The second h
 clients, packets and time may do.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple

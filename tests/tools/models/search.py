@@ -1,7 +1,5 @@
 """Searches all states of a model, and reports the shortest trace that violates a guarantee."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

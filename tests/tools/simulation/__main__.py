@@ -4,8 +4,6 @@
 violates a rule, the tool minimizes the run and prints the command that reproduces it.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import hashlib

@@ -1,7 +1,5 @@
 """Records the steps of a simulated server that differ from its model in ``tests/tools/models``."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 MAX_IMPOSSIBLE = 20

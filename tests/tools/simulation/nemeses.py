@@ -6,8 +6,6 @@ server is already down. The rules draw conclusions from each recorded fault, so 
 is not recorded.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The network between one simulated process and the servers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.tools.simulation.world import World

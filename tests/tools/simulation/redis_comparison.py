@@ -3,8 +3,6 @@
 Each script call on the simulated server is one step of the model.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import cache

@@ -1,7 +1,5 @@
 """Nemeses (faults) for a simulated Redis server and its clients."""
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING
 

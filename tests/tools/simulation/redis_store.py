@@ -3,8 +3,6 @@
 The commands are checked one by one against a real server in ``test_redis_store.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

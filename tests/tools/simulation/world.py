@@ -4,8 +4,6 @@ The seed determines everything that happens. A thread is a greenlet, which runs 
 something. So a lease of 30 seconds takes no real time, and the same seed gives the same history.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 gRPC has one status code for all failures to connect, so this module examines their text.
 """
 
-from __future__ import annotations
-
 import re
 
 _UNKNOWN_NAME = re.compile("errors resolving|DNS resolution failed")

@@ -3,8 +3,6 @@
 Each protocol lists only the fields that this library uses.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 type Message = Any

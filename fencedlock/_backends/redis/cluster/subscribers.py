@@ -5,8 +5,6 @@ lock, because only that node knows who is subscribed there, and because its mess
 Sharded Pub/Sub would need a subscription for each lock, and would lose it when the slot moves.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from fencedlock._backends.redis.backend import RedisBackend

@@ -1,7 +1,5 @@
 """Reads locks from all servers of a quorum, and combines what they report."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace

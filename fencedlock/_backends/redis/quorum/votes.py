@@ -6,8 +6,6 @@ and the *ballot* is the list of all votes. The whole claim holds the lock while 
 servers have granted theirs.
 """
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """What the pool knows of the conditions under which a server's replies count."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -5,8 +5,6 @@ knows, so this module examines the class of an error as well as its text. For an
 script, servers before 7.0 put the code in the middle of a sentence.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from enum import Enum, auto

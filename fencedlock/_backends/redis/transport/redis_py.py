@@ -5,8 +5,6 @@ by one function here. If a release of the client package drops one of them, open
 fails with an error that names it, before any request for a lock is sent.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Concurrent calls do not share a gRPC channel, and callers never delay a renewal."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

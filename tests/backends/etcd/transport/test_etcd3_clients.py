@@ -1,7 +1,5 @@
 """``connect()`` with a client object of the ``etcd3`` package. Run with ``tox run -e etcd3``."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

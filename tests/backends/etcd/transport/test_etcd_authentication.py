@@ -1,7 +1,5 @@
 """Locks on an etcd that requires authentication: logins, expired auth tokens and roles."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

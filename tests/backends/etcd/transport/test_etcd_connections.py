@@ -1,7 +1,5 @@
 """``Connections`` to etcd: requests, errors, endpoint failover, logins, TLS and forks."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Which of etcd's errors are refusals, which are outages, and which are retried at once."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``grpc_process``: adapters for gRPC's private API, and the wait for its threads before a fork."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Locks through etcd's ``grpc-proxy``, which holds back each renewal for up to half a second."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

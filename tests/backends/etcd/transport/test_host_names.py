@@ -1,7 +1,5 @@
 """A host name may have several addresses, and they may change."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The main thread passes its gRPC calls to a helper thread, where no signal handler runs."""
 
-from __future__ import annotations
-
 import contextvars
 import gc
 import signal

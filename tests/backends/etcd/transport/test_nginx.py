@@ -1,7 +1,5 @@
 """etcd behind nginx, which resets idle streams and ends busy connections."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The PostgreSQL connection pool: ``max_connections``, priority for renewals, signal handlers."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """A client without holders or waiters closes its connections, so that the database can suspend."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any

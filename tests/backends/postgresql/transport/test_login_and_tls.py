@@ -1,7 +1,5 @@
 """Connecting to PostgreSQL: addresses, passwords and TLS, and the errors if they are wrong."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator

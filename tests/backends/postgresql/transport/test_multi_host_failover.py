@@ -1,7 +1,5 @@
 """With several hosts in the URL, a client finds the new primary, whatever the old one does."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """A client needs only a few PostgreSQL connections, even under load or after timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """Which errors of PostgreSQL, libpq and PgBouncer are outages, and which need a change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """``connect()`` with redis-py and valkey-py client objects, URL options and namespaces."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 from collections.abc import Callable

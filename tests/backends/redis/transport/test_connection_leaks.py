@@ -1,7 +1,5 @@
 """Exceptions do not leak the connections of a client's pool."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The private names of redis-py and valkey-py that the backend uses."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any

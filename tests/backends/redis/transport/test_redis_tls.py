@@ -1,7 +1,5 @@
 """``rediss://``: TLS connections, untrusted certificates, and URLs with the wrong scheme."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Redis error responses: transient errors are retried, and permanent errors raise at once."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

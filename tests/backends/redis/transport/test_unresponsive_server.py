@@ -3,8 +3,6 @@
 This may happen while a connection is idle, while it is being opened, and during a request.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Starts the servers and a worker for each checkout, lets them take turns, and prints the table."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

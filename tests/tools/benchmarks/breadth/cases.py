@@ -1,7 +1,5 @@
 """What a case of the benchmark is, and what it gets."""
 
-from __future__ import annotations
-
 import resource
 import tempfile
 import time

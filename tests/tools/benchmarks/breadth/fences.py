@@ -1,7 +1,5 @@
 """The cases of the fences. Each write has a higher token than the one before, if it can."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable

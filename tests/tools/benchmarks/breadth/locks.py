@@ -1,7 +1,5 @@
 """The cases of the primitives, the decorators and the listing."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import zlib

@@ -1,7 +1,5 @@
 """The cases that run a whole process: a short program, the commands, and pytest."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ then answers each line of JSON with another one. An object prepares a row, a lis
 row's two calls, and ``null`` cleans up.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The lock server deployments that faults can be injected into, by name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each kind of server has a module in this package that starts, breaks and restores the servers.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A Redis Cluster of three masters, each with a replica."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import time

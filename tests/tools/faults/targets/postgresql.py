@@ -1,7 +1,5 @@
 """One PostgreSQL server, which clients reach directly or through PgBouncer."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A PostgreSQL primary with standbys. The URL lists all servers, and the nemeses fail over."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Three independent Redis servers, of which a majority has to grant a lock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

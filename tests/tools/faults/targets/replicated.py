@@ -1,7 +1,5 @@
 """Code shared by Sentinel and Cluster, where a replica takes over from an unavailable master."""
 
-from __future__ import annotations
-
 import random
 import time
 from abc import abstractmethod

@@ -1,7 +1,5 @@
 """A Redis master with two replicas, and three sentinels that perform failovers."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Sequence

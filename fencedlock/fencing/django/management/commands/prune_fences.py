@@ -1,7 +1,5 @@
 """The management command ``prune_fences``, which calls ``DjangoFence.prune()``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
