@@ -14,7 +14,7 @@ from asgiref.sync import async_to_sync
 from django import test
 from django.apps import apps
 from django.db import connections, transaction
-from django.db.models import F, signals
+from django.db.models import FETCH_PEERS, F, signals
 from django.utils import timezone
 from django.utils.functional import SimpleLazyObject
 
@@ -201,7 +201,7 @@ def test_an_object_from_a_cache_is_refused(bank: Bank, monkeypatch: pytest.Monke
         deposit(pickle.loads(cached))
 
 
-def test_expressions_and_timestamps_may_be_written_and_refresh_nothing(bank: Bank) -> None:
+def test_expressions_and_timestamps_may_be_written_and_refresh_no_other_field(bank: Bank) -> None:
     customer = bank.rows("Customer").get()
     account = bank.outdated()
     with bank.checked():
@@ -212,7 +212,38 @@ def test_expressions_and_timestamps_may_be_written_and_refresh_nothing(bank: Ban
         bank.accounts.bulk_update([account], ["balance"])
         with refused():
             account.save()
+    assert bank.balance() == 11
+
+
+@pytest.mark.parametrize("bank", ["sqlite", "postgresql", "mysql"], indirect=True)
+def test_a_field_is_current_once_an_expression_was_saved_to_it(bank: Bank) -> None:
+    account = bank.outdated()
+    with bank.checked():
+        account.balance = F("balance") + 1
+        account.save(update_fields=["balance"])
+        deposit(account, update_fields=["balance"])
+        with refused("note could"):
+            account.save(update_fields=["balance", "note"])
     assert bank.balance() == 12
+    with refused("balance"), bank.checked():
+        deposit(account, update_fields=["balance"])
+
+
+def test_a_deferred_field_that_is_fetched_for_all_peers_is_current(bank: Bank) -> None:
+    bank.accounts.create()
+    rows = bank.accounts.defer("balance").fetch_mode(FETCH_PEERS)
+    accounts = list(rows)
+    fetched_early = list(rows.all())
+    assert fetched_early[0].balance == 0
+    bank.accounts.update(balance=10)
+    with bank.checked():
+        for account in accounts:
+            deposit(account, update_fields=["balance"])
+        with refused("balance"):
+            deposit(fetched_early[1], update_fields=["balance"])
+        with refused("note"):
+            accounts[1].save(update_fields=["note"])
+    assert list(bank.accounts.values_list("balance", flat=True)) == [11, 11]
 
 
 def test_new_objects_may_be_saved_repeatedly(bank: Bank) -> None:
