@@ -49,6 +49,8 @@ def main() -> int:
     if "TOX_ENV_NAME" not in os.environ:
         sys.exit(__doc__)
     install_hiding()
+    # Python only prints the error of a .pth file.
+    subprocess.run([sys.executable, "-c", "import hiding_linux; hiding_linux.check()"], check=True)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, hard_limit))
     with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as name:

@@ -17,7 +17,7 @@ from typing import Any
 
 LINUX_NAMES = {
     "os": """
-        waitid pidfd_ P_PIDFD eventfd EFD_ memfd_create MFD_ timerfd_ TFD_ pipe2 splice unshare
+        pidfd_ P_PIDFD eventfd EFD_ memfd_create MFD_ timerfd_ TFD_ pipe2 splice unshare
         setns CLONE_ sched_getaffinity sched_setaffinity sched_getparam sched_setparam
         sched_getscheduler sched_setscheduler sched_rr_ getresuid getresgid setresuid setresgid
         fdatasync posix_fallocate posix_fadvise copy_file_range getrandom getxattr setxattr
@@ -33,7 +33,7 @@ LINUX_NAMES = {
     """,
     "time": "CLOCK_BOOTTIME CLOCK_TAI pthread_getcpuclockid",
 }
-"""How the names begin that are removed from each module. macOS has waitid since Python 3.13."""
+"""How the names begin that are removed from each module."""
 
 LINUX_C_FUNCTIONS = {"prctl", "unshare", "setns", "gettid"}
 LINUX_FOLDERS = ("/proc/", "/sys/", "/dev/shm/", "/run/user/")
@@ -159,3 +159,21 @@ def hide() -> None:
     _hide_abstract_sockets()
     _hide_in_isolated_children()
     sys.__class__ = _Sys
+    del vars(sys)["platform"]  # or code that has run twice would read it there, past the property
+    check()
+
+
+_CHECK = """
+import os, sys
+def look():
+    return sys.platform, os.path.exists("/proc/self"), hasattr(os, "pidfd_open")
+seen = {look() for _ in range(100)}  # Python specializes code that runs repeatedly.
+"""
+
+
+def check() -> None:
+    """Raise RuntimeError unless our code sees macOS, because the tests would prove nothing."""
+    names: dict[str, Any] = {}
+    exec(compile(_CHECK, "<check>", "exec"), names)
+    if names["seen"] != {("darwin", False, False)}:
+        raise RuntimeError(f"the imitation of macOS does not work: {names['seen']}")
