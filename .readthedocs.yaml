@@ -3,7 +3,7 @@ version: 2
 build:
   os: ubuntu-24.04
   tools:
-    python: "3.11"
+    python: "3.15"
   jobs:
     install:
       - python -m pip install --upgrade pip # for --group

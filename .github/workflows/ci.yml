@@ -10,7 +10,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 jobs:
   smoke:
-    name: smoke (${{ matrix.os }}, ${{ matrix.python }})
+    name: smoke (${{ matrix.os }})
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     permissions:
@@ -18,20 +18,16 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest]
-        python: ["3.11", "3.12", "3.13", "3.14", "3.14t", "3.15"]
-        include:
-          - { os: macos-latest, python: "3.12" }
-          - { os: windows-latest, python: "3.12" }
+        os: [ubuntu-latest, macos-latest, windows-latest]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: python -m pip install tox
-      - run: python -m tox run -e ${{ matrix.python == '3.14t' && 'py314t' || 'py' }}
+      - run: python -m tox run -e py
   ci:
     runs-on: ubuntu-latest
     timeout-minutes: 60
@@ -43,9 +39,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: |
-            3.15
-            3.11
+          python-version-file: .python-version
       # For the servers that Ubuntu does not have.
       - uses: mamba-org/setup-micromamba@v2
         with:

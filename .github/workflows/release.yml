@@ -16,7 +16,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install tox && python -m tox run -e package
       - run: test -f "dist/fencedlock-${GITHUB_REF_NAME#v}.tar.gz"
       - uses: actions/upload-artifact@v4

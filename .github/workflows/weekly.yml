@@ -13,7 +13,7 @@ jobs:
       fail-fast: false
       matrix:
         # The release checks, and the parts that they leave out.
-        checks: [release, full, py315-ci readme-3.11]
+        checks: [release, full]
     permissions:
       contents: read
     steps:
@@ -22,13 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: |
-            3.15
-            3.14t
-            3.14
-            3.13
-            3.12
-            3.11
+          python-version-file: .python-version
       # For the servers that Ubuntu does not have.
       - uses: mamba-org/setup-micromamba@v2
         with:

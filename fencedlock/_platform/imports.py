@@ -20,7 +20,7 @@ def resolve_lazy_imports() -> None:
 
     The application's own imports stay lazy. In Python's default mode, this does nothing.
     """
-    if not hasattr(sys, "get_lazy_imports") or sys.get_lazy_imports() != "all":
+    if sys.get_lazy_imports() != "all":
         return
     tried: set[str] = set()
     while paths := [path for path in _pending_paths() if path not in tried]:
@@ -31,14 +31,13 @@ def resolve_lazy_imports() -> None:
 
 def _pending_paths() -> Iterator[str]:
     """Yield ``module.name`` for each name in a loaded module that may still be lazy."""
-    lazy_type = vars(types)["LazyImportType"]
     modules = {path: each for path, each in sys.modules.copy().items() if _may_be_used(path)}
     for path, module in modules.items():
         for name, value in getattr(module, "__dict__", {}).copy().items():
-            if type(value) is lazy_type:
+            if type(value) is types.LazyImportType:
                 yield f"{path}.{name}"
     # After "import http.client", the submodule stays pending even once "http" has been resolved.
-    for path in sorted(getattr(sys, "lazy_modules", ())):
+    for path in sorted(sys.lazy_modules):
         if path.rpartition(".")[0] in modules:
             yield path
 

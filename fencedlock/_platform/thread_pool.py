@@ -13,7 +13,7 @@ class ThreadPool:
 
     ``concurrent.futures.ThreadPoolExecutor`` is unsuitable for two reasons. It refuses calls once
     the main thread has ended, although other threads may still be working. It also has a rare hang
-    in CPython 3.11 to 3.15, for which we know of no upstream issue.
+    in CPython, for which we know of no upstream issue.
 
     Any thread may call any method, and there is no mutex. Only :meth:`close` sets ``_closed``, and
     :meth:`begin` checks it again after it has queued its call.

@@ -46,8 +46,7 @@ def is_isolated_interpreter() -> bool:
     They are recognized by their ban on daemon threads. The subinterpreters of mod_wsgi, each of
     which runs a whole application, have no such ban.
     """
-    allows_daemon_threads = getattr(_thread, "daemon_threads_allowed", None)
-    return allows_daemon_threads is not None and not allows_daemon_threads()
+    return not _thread.daemon_threads_allowed()
 
 
 def runs_django_tests() -> bool:

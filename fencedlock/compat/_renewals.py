@@ -90,9 +90,8 @@ class TaskRenewal:
 
     async def stop(self) -> None:
         """Stop the renewal, and return when it can send no more requests."""
-        # Cancel repeatedly, because wait_for() in Python 3.11 can swallow a cancellation.
-        while self._task.get_loop() is asyncio.get_running_loop() and self._task.cancel():
-            await asyncio.wait([self._task], timeout=0.1)
+        if self._task.get_loop() is asyncio.get_running_loop() and self._task.cancel():
+            await asyncio.wait([self._task])
 
 
 async def _renew_in_task(job: Job, owner: Callable[[], object]) -> None:

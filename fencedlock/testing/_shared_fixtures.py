@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from fencedlock._base.election import leader_in
+from fencedlock._platform.signatures import signature_of
 from fencedlock._platform.threads import call_interruptibly
 from fencedlock._sync.locks import ObjectOwnedLock
 from fencedlock.errors import ConfigurationError
@@ -149,7 +150,7 @@ class _Setups:
 
 def _arguments_for(function: Callable[..., Any], request: pytest.FixtureRequest) -> dict[str, Any]:
     """Set up the fixtures that a shared fixture uses. Only its maker does this."""
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     names = [each.name for each in parameters if each.default is each.empty]
     setups = _Setups()
     request.config.pluginmanager.register(setups)

@@ -8,6 +8,8 @@ import importlib
 import inspect
 import re
 import sys
+from annotationlib import Format, get_annotations
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -40,17 +42,19 @@ def public_members(cls: type) -> list[str]:
     return sorted(name for name in names - theirs if not name.startswith("_"))
 
 
+written_annotations = partial(get_annotations, format=Format.STRING)
+
+
 def annotation_of(cls: type, name: str) -> str | None:
     """Return the declared type of a property, a field or an attribute that ``__init__`` sets."""
     for base in cls.__mro__:
         member = vars(base).get(name)
         if isinstance(member, property) and member.fget:
-            return inspect.get_annotations(member.fget).get("return")
-        if name in inspect.get_annotations(base):
-            declared = inspect.get_annotations(base)[name]
-            return str(getattr(declared, "__forward_arg__", declared))  # as in a named tuple
+            return written_annotations(member.fget).get("return")
+        if name in written_annotations(base):
+            return written_annotations(base)[name]
         if name in attributes_of_instances(base):
-            return inspect.get_annotations(vars(base)["__init__"]).get(name)
+            return written_annotations(vars(base)["__init__"]).get(name)
     return None
 
 

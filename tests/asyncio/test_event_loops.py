@@ -242,8 +242,6 @@ def test_locks_work_with_uvloop_and_eager_tasks(
     if kind == "uvloop":
         uvloop = pytest.importorskip("uvloop", reason="uvloop is not installed")
         make: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    elif sys.version_info < (3, 12):
-        pytest.skip("Python 3.11 has no eager tasks")
     else:
 
         def make() -> asyncio.AbstractEventLoop:

@@ -12,15 +12,13 @@ import pytest
 import fencedlock
 from fencedlock._core.capabilities import Feature
 from tests.support.any_server import contract_kinds_and
+from tests.support.cpython import cpython_tests
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 from tests.support.postgresql_servers import POSTGRESQL_KINDS
 from tests.support.servers import LockServer
 
-try:
-    from test import lock_tests
-except ImportError:
-    pytest.skip("this Python comes without its test package", allow_module_level=True)
+lock_tests = cpython_tests("lock_tests")
 
 needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
 
@@ -29,9 +27,8 @@ _numbers = itertools.count(1)
 # This test expects the lock of a thread that has ended to stay held. We free such a lock at its
 # next renewal, which on etcd can be due after 50 ms.
 MAY_FAIL_ON_ETCD = ["test_locked_with_2threads"]
-if sys.version_info < (3, 13):
-    # grpcio calls threading.current_thread(), and Python keeps the result for a foreign thread.
-    MAY_FAIL_ON_ETCD.append("test_thread_leak")
+
+NOT_FOR_US = ["test_constructor_noargs"]  # Our constructors take a name and options.
 
 
 @pytest.fixture(params=[*contract_kinds_and(*POSTGRESQL_KINDS), "memory"])
@@ -96,13 +93,14 @@ def _fill_in(suite: str, make: Callable[..., Any]) -> type[unittest.TestCase]:
     # CPython's setUp and tearDown compare the threads of the process, but assert nothing. After any
     # change, they collect the garbage 300 times, which takes minutes late in a long run.
     no_comparison = {"setUp": lambda _: None, "tearDown": lambda _: None}
-    return type(suite, (getattr(lock_tests, suite),), {**hole, **no_comparison})
+    left_out = dict.fromkeys(NOT_FOR_US)
+    return type(suite, (getattr(lock_tests, suite),), hole | no_comparison | left_out)
 
 
 def _threading_fails_too(suite: str, cls: str, method: str) -> bool:
     """Return True if this Python's own lock fails the test.
 
-    That happens if ``.ci/python`` has taken the tests from a later release of Python.
+    The tests may be from a later release. Python 3.15.1 fails ``test_nan_timeout`` of conditions.
     """
     case = _fill_in(suite, getattr(threading, "RLock" if cls == "FairLock" else cls))
     result = unittest.TestResult()

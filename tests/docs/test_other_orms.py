@@ -1,4 +1,4 @@
-"""The examples for Peewee, Tortoise ORM and Pony write with a current token, and with no other."""
+"""The examples for Peewee and Tortoise ORM write with a current token, and with no other."""
 
 import subprocess
 import sys
@@ -36,17 +36,6 @@ async def main():
         await deposit(5)
     finally:
         await Tortoise.close_connections()
-""",
-    "with-pony": """
-from pony import orm
-
-database = orm.Database("postgres", URL)
-
-class Account(database.Entity):
-    id = orm.PrimaryKey(str)
-    balance = orm.Required(int)
-
-database.generate_mapping()
 """,
 }
 
@@ -90,9 +79,8 @@ def test_the_example_checks_the_token_in_the_transaction_of_the_orm(
     block: str, own_server: Callable[..., Any]
 ) -> None:
     package = block.removeprefix("with-")
-    for each in (package, "psycopg2") if package == "pony" else (package,):
-        if find_spec(each) is None:
-            pytest.skip(f"{each} is not installed")
+    if find_spec(package) is None:
+        pytest.skip(f"{package} is not installed")
     program = PROGRAM.format(
         url=own_server(any_postgresql()).url,
         models=MODELS[block],

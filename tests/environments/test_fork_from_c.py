@@ -13,7 +13,6 @@ import pytest
 import fencedlock
 from fencedlock._platform.process import IS_FREE_THREADED
 from tests.support.fixture_types import Connect, ServerOf
-from tests.support.forks import REFUSES_USED_PARENT
 from tests.support.programs import Program
 from tests.support.servers import LockServer, RedisServer
 
@@ -23,10 +22,6 @@ pytestmark = [
         IS_FREE_THREADED, reason="the scenario needs a build of Python with the GIL"
     ),
 ]
-
-resets_used_clients = pytest.mark.skipif(
-    REFUSES_USED_PARENT, reason="Python 3.13 and newer refuse locks in such a child"
-)
 
 
 def finished(program: Program, server: LockServer, name: str) -> None:
@@ -51,82 +46,6 @@ def test_a_grandchild_that_inherits_an_unused_client_gets_a_new_id(
     finished(program("copying", "unused_generations", lock_server.url, name), lock_server, name)
 
 
-@resets_used_clients
-def test_children_that_inherit_a_used_client_exclude_each_other(
-    socket_server: LockServer, program: Callable[..., Program], name: str, tmp_path: Path
-) -> None:
-    finished(
-        program("copying", "used", socket_server.url, name, tmp_path / "counter"),
-        socket_server,
-        name,
-    )
-
-
-@resets_used_clients
-def test_child_and_grandchild_own_only_the_locks_they_acquire(
-    socket_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    running = program("copying", "generations", socket_server.url, name)
-    running.expect("done")
-    running.end()
-    assert [socket_server.leftovers(f"{name}/{generation}") for generation in range(3)] == [
-        set(),
-        set(),
-        set(),
-    ]
-
-
-@resets_used_clients
-def test_a_child_does_not_own_the_parents_lock_on_any_first_call(
-    socket_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    finished(program("copying", "holding", socket_server.url, name), socket_server, name)
-
-
-@resets_used_clients
-def test_a_child_can_force_release_the_parents_lock(
-    socket_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    finished(program("copying", "holding_and_forced", socket_server.url, name), socket_server, name)
-
-
-@resets_used_clients
-def test_a_child_can_continue_the_parents_locks_iterator(
-    server: RedisServer, program: Callable[..., Program], name: str
-) -> None:
-    finished(program("copying", "looking", server.url, name), server, name)
-
-
-@resets_used_clients
-def test_a_child_does_not_block_on_mutexes_held_by_parent_threads(
-    socket_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    finished(program("copying", "mutexes", socket_server.url, name), socket_server, name)
-
-
-@resets_used_clients
-def test_the_child_of_a_waiter_queues_and_subscribes_separately(
-    socket_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    finished(program("copying", "waiting", socket_server.url, name), socket_server, name)
-
-
-@resets_used_clients
-def test_a_child_never_uses_the_parents_connection(
-    socket_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    running = program("copying", "request_without_reset", socket_server.url, name)
-    finished(running, socket_server, name)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("fork", [pytest.param("C", marks=resets_used_clients), "Python"])
-def test_a_child_forked_during_acquire_does_not_take_the_grant(
-    fork: str, server: RedisServer, program: Callable[..., Program], name: str
-) -> None:
-    finished(program("copying", "handler_after_the_grant", server.url, name, fork), server, name)
-
-
 @pytest.mark.slow
 def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
     server_of: ServerOf, connect: Connect, program: Callable[..., Program], name: str
@@ -140,13 +59,6 @@ def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
         running.process.kill()
         server.wait_until_gone(waiter)
     assert not client.inspect(name).locked
-
-
-@resets_used_clients
-def test_a_used_etcd_client_raises_a_clear_error_in_the_child(
-    etcd_server: LockServer, program: Callable[..., Program], name: str
-) -> None:
-    finished(program("copying", "used_on_etcd", etcd_server.url, name), etcd_server, name)
 
 
 @pytest.mark.slow
@@ -164,7 +76,6 @@ def test_a_fork_is_detected_if_the_child_has_the_same_pid(
     assert lock_server.leftovers(name) == set()
 
 
-@pytest.mark.skipif(not REFUSES_USED_PARENT, reason="Python 3.12 and older reset such a child")
 def test_every_call_in_the_child_of_a_used_client_names_the_remedies(
     lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:

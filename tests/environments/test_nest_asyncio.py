@@ -1,6 +1,5 @@
 """Tasks exclude each other or get an error, although nest-asyncio hides them from asyncio."""
 
-import sys
 from collections.abc import Callable
 
 import pytest
@@ -17,4 +16,4 @@ def test_a_task_cannot_enter_the_lock_of_another_task(
 ) -> None:
     running = program("nesting", server.url, name, where, PYTHONUNBUFFERED="1")
     running.expect("blocking: False")
-    running.expect("asyncio: refused" if sys.version_info >= (3, 14) else "asyncio: False")
+    running.expect("asyncio: refused")

@@ -23,9 +23,6 @@ def with_methods(methods: list[str]) -> pytest.MarkDecorator:
 
 every_method = with_methods(METHODS)
 without_fork = with_methods([each for each in METHODS if each != "fork"])
-needs_interpreter_pool = pytest.mark.skipif(
-    sys.version_info < (3, 14), reason="InterpreterPoolExecutor is new in Python 3.14"
-)
 
 TASKS = """
 import multiprocessing, os, sys
@@ -455,7 +452,6 @@ with lock, InterpreterPoolExecutor(1, initializer={}) as pool:
 """
 
 
-@needs_interpreter_pool
 @pytest.mark.parametrize(
     ("initializer", "expected"),
     [

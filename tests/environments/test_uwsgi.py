@@ -18,7 +18,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.forks import REFUSES_USED_PARENT
 from tests.support.programs import ROOT, Program
 from tests.support.servers import LockServer, free_port
 from tests.support.waiting import eventually
@@ -100,17 +99,10 @@ def uwsgi(
     return start
 
 
-def needs_remedy(server: LockServer) -> bool:
-    """Return True if the default options do not allow the use of a lock before the fork."""
-    return REFUSES_USED_PARENT or server.url.startswith("etcd")
-
-
 @pytest.mark.slow
 def test_an_unsafe_fork_gives_an_error_that_names_both_remedies(
     lock_server: LockServer, uwsgi: Callable[..., Program], port: int
 ) -> None:
-    if not needs_remedy(lock_server):
-        pytest.skip("Python 3.12 and older reset such a child")
     running = uwsgi(use_at_import=True)
     for response in count_in_each_worker(port):
         assert "lazy-apps = true or py-call-uwsgi-fork-hooks = true" in response["error"]
@@ -128,10 +120,7 @@ def test_uwsgi_workers_exclude_each_other_and_release_at_exit(
     counter: Path,
     port: int,
 ) -> None:
-    if remedy is None:
-        running = uwsgi(use_at_import=not needs_remedy(lock_server))
-    else:
-        running = uwsgi(remedy, use_at_import=True)
+    running = uwsgi(remedy, use_at_import=True) if remedy else uwsgi(use_at_import=False)
     said = count_in_each_worker(port)
     assert {each.get("error") for each in said} == {None}, said
     assert len({each["pid"] for each in said}) == WORKERS

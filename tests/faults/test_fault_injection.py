@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.any_server import for_release
-from tests.support.forks import REFUSES_USED_PARENT
 from tests.support.servers import any_redis_server
 from tests.tools.faults.application import FILTER, HANDLER, HANDLER_LOCK
 from tests.tools.faults.history import OK, load
@@ -216,16 +215,10 @@ def test_a_step_that_differs_from_the_model_is_reported(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nemesis", ["fork-client", "fork-client-in-c"])
-def test_forked_children_acquire_locks_without_violations(
-    nemesis: str, run: Callable[..., Report]
-) -> None:
+def test_forked_children_acquire_locks_without_violations(run: Callable[..., Report]) -> None:
     """A child must acquire a lock, because an idle or missing child causes no violation either."""
-    if nemesis == "fork-client-in-c" and REFUSES_USED_PARENT:
-        pytest.skip("Python 3.13 and newer refuse locks in such a child")
-    # A fork in C needs a moment when the threads sleep, which a busy machine may not offer.
     for seed in range(2, 8):
-        report = run(any_redis_server(), (nemesis,), seed, SECONDS / 2)
+        report = run(any_redis_server(), ("fork-client",), seed, SECONDS / 2)
         assert report.violations == []
         children = [
             event for event in load(Path(report.folder) / "events") if event.who.count(".") == 2

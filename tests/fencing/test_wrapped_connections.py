@@ -1,8 +1,7 @@
-"""Fences keep all their safeguards under a tracer, behind proxies and pools, and with pysqlite3."""
+"""Fences keep all their safeguards under a tracer, and behind proxies and pools."""
 
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from typing import Any
 from unittest import mock
 
@@ -15,9 +14,8 @@ from wrapt import ObjectProxy
 import fencedlock
 from fencedlock import ConfigurationError, FencingToken, StaleTokenError
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
-from fencedlock.fencing.sqlalchemy import SQLAlchemyFence
 from fencedlock.fencing.sqlite import SQLiteFence
-from tests.fencing.stores import ADD, Database, Store, assert_write_is_refused, sqlalchemy_url
+from tests.fencing.stores import ADD, Store, assert_write_is_refused, sqlalchemy_url
 from tests.support.fixture_types import Connect
 from tests.support.wrappers import WRAPPERS
 
@@ -204,17 +202,3 @@ def test_an_object_that_claims_to_have_every_attribute_is_refused() -> None:
     connection: object = mock.MagicMock()
     with pytest.raises(TypeError, match="pass a connection"):
         SQLiteFence().check(connection, OLD)
-
-
-def test_pysqlite3_works_like_sqlite3(new_database: Callable[[str], Database]) -> None:
-    pysqlite3 = pytest.importorskip("pysqlite3")
-    path = new_database("sqlite")["path"]
-    with closing(pysqlite3.connect(path)) as db, db:
-        SQLiteFence().create(db)
-        SQLiteFence().check(db, NEW)
-        with pytest.raises(StaleTokenError):
-            SQLiteFence().check(db, OLD)
-    engine = create_engine(f"sqlite:///{path}", module=pysqlite3, isolation_level="AUTOCOMMIT")
-    with engine.connect() as connection, pytest.raises(ConfigurationError, match="AUTOCOMMIT"):
-        SQLAlchemyFence().check(connection, NEW)
-    engine.dispose()

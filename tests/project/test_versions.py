@@ -20,5 +20,5 @@ def test_each_declared_minimum_is_pinned_in_a_check() -> None:
         for limit in requirement.specifier
         if limit.operator == ">="
     }
-    pins = re.findall(r"([\w-]+)(?:\[\w+\])?==([\d.]+)\n", (ROOT / "tox.ini").read_text())
+    pins = re.findall(r"([\w-]+)(?:\[\w+\])?==([\w.]+)\n", (ROOT / "tox.ini").read_text())
     assert minimums - {(name, Version(version)) for name, version in pins} == set()

@@ -1,6 +1,7 @@
 """Internal mutexes and ``Event`` stay consistent when a signal handler raises an exception."""
 
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -82,7 +83,7 @@ def test_two_interrupts_while_entering_do_not_leave_a_mutex_locked(gap: int) -> 
     assert number > 2
 
 
-@pytest.mark.skipif(not interrupts_module._has_gil(), reason="needs the GIL")
+@pytest.mark.skipif(not sys._is_gil_enabled(), reason="needs the GIL")
 def test_an_interrupt_while_a_mutex_is_busy_does_not_leave_it_locked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

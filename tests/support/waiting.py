@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 import fencedlock
+from fencedlock._platform.threads import Worker
 from tests.support.contenders import Contender
 
 
@@ -93,3 +94,9 @@ def wait_for_heartbeat(client: fencedlock.Client) -> None:
             lambda: math.inf,
         )
         assert done.wait(60)
+
+
+def have_workers_begun() -> bool:
+    """Return True unless one of the library's threads has been requested, and does not run yet."""
+    workers = [each for each in gc.get_referrers(Worker) if type(each) is Worker]
+    return all(worker.running for worker in workers if getattr(worker, "_asked", False))

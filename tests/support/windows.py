@@ -25,7 +25,7 @@ PROC = "only Linux has a /proc"
 
 POSIX_ONLY = {
     RUN: r"\bRUN\b",
-    FORK: r"\bos\.fork\(|\bfork_in_\w+\(|\bFORKS\b|get_context\(\"fork",
+    FORK: r"\bos\.fork\(|\bfork_in_\w+\(|get_context\(\"fork",
     SIGNALS: r"\bsignal\.(SIG(ABRT|ALRM|CONT|HUP|KILL|STOP|USR)|alarm|setitimer|pthread_)|killpg\(",
     TERMINALS: r"\bos\.openpty\(",
     SHELL: r'"(/bin/)?sh"',

@@ -1,4 +1,4 @@
-"""Checks the installed plugin under an old pytest: ``tox run -e pytest6,pytest7,pytest8``.
+"""Checks the installed plugin under an old pytest: ``tox run -e pytest8``.
 
 This is a script, because the project's own tests need a new pytest.
 """
@@ -38,8 +38,8 @@ def output_of(code: str) -> str:
 
 
 if __name__ == "__main__":
-    is_supported = int(pytest.__version__.partition(".")[0]) >= 8
-    outcome = "1 passed" if is_supported else "upgrade to pytest 8"
+    is_supported = int(pytest.__version__.partition(".")[0]) >= 9
+    outcome = "1 passed" if is_supported else "upgrade to pytest 9"
     cases = {
         UNUSED: "1 passed",
         WITH_CLIENT: "1 passed",

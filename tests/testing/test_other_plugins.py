@@ -208,6 +208,7 @@ def test_a_forked_test_neither_hides_a_loss_nor_ends_a_shared_fixture(suite: Sui
 def test_the_release_checks_install_the_versions_in_the_table() -> None:
     tox = configparser.ConfigParser()
     tox.read(ROOT / "tox.ini")
-    pinned = set(tox["testenv:pytest-plugins"]["deps"].split()) - {"pytest==9.0.2", "django>=5.2"}
+    required = tox["testenv:pytest-plugins"]["deps"].split()
+    pinned = {each for each in required if "==" in each} - {"pytest==9.0.2"}
     assert {f"{row.plugin}=={row.version}" for row in ROWS} == pinned
     assert {row.result for row in ROWS} == {"take turns", "fail"}

@@ -3,7 +3,6 @@
 An invalid URL is rejected before any I/O. No repr, error or log message shows a password.
 """
 
-import ast
 import json
 import logging
 import pickle
@@ -607,14 +606,6 @@ def test_a_str_subclass_is_accepted_as_a_url(connect: Connect) -> None:
     client = connect(Hidden("redis://:S3cret@h:1/0"))
     assert repr(client).startswith("<fencedlock.Client of 'redis://h:1/0'")
     assert type(config_of(client).url) is str
-
-
-def test_connect_does_not_call_ast_parse(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before Python 3.11.8, ``ast.parse`` may raise SystemError."""
-    with monkeypatch.context() as patch:
-        patch.delattr(ast, "parse")
-        for url in ("redis://localhost", "rediss://localhost"):
-            fencedlock.connect(url).close()
 
 
 def test_the_password_is_hidden_in_client_repr_and_url_errors(connect: Connect) -> None:

@@ -19,7 +19,6 @@ from sqlalchemy import (
     Text,
 )
 from sqlalchemy.dialects import mysql
-from sqlalchemy.exc import ArgumentError
 from sqlalchemy.types import TypeEngine
 
 from fencedlock.errors import ConfigurationError
@@ -73,14 +72,10 @@ def _time_type() -> TypeEngine[Any]:
 
 
 def _options() -> dict[str, Any]:
-    engines = {
+    return {
         "mysql_engine": "InnoDB",
         "mysql_row_format": "DYNAMIC",
         "mariadb_engine": "InnoDB",
         "mariadb_row_format": "DYNAMIC",
+        "sqlite_strict": True,
     }
-    try:
-        Table("probe", MetaData(), sqlite_strict=True)
-    except ArgumentError:  # SQLAlchemy before 2.0.37 can't create STRICT tables.
-        return engines
-    return {**engines, "sqlite_strict": True}
