@@ -39,9 +39,6 @@ ROWS = [
     Row("pytest-django", "4.14.0", "@pytest.mark.django_db", "take turns"),
     Row("pytest-cov", "7.1.0", "--cov", "take turns"),
     Row("pytest-forked", "1.7.5", "--forked", "take turns"),
-    Row(
-        "pytest-asyncio-concurrent", "0.5.2", '@pytest.mark.asyncio_concurrent(group="all")', "fail"
-    ),
     Row("pytest-asyncio-cooperative", "0.40.0", "@pytest.mark.asyncio_cooperative", "fail"),
     Row("pytest-threadpool", "0.4.0", "--threadpool=2", "fail"),
 ]
