@@ -4,6 +4,7 @@ import re
 import socket
 from contextvars import Context
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 _WAITS = re.compile(
@@ -11,7 +12,7 @@ _WAITS = re.compile(
     time\.sleep | select\.select | builtins\.input | _?socket\.(getfqdn|gethostby\w+)
     | asyncio\.\S+\._getaddrinfo_debug
     | (_?queue|_thread|threading|_?multiprocessing(\.\w+)?)
-      \.\w*(Queue|Event|[Ll]ock|Semaphore|Barrier|ConnectionBase)\.(get|wait|acquire|poll|recv)
+      \.\w*(Queue|Event|[Ll]ock|Semaphore|Connection)\.(get|wait|acquire|poll|recv)
     """,
     re.VERBOSE,
 )
@@ -32,10 +33,12 @@ def function_of(job: Any) -> Any:
 
 
 def full_name(function: Any) -> str:
-    """Return the name of a callable, with its module."""
-    owner = getattr(function, "__self__", None)  # A method that is written in C has no module.
-    module = getattr(function, "__module__", None) or type(owner).__module__
-    return f"{module}.{getattr(function, '__qualname__', type(function).__name__)}"
+    """Return the name of a callable, with its module. A method has the class of its object."""
+    owner = getattr(function, "__self__", None)
+    if owner is None or isinstance(owner, ModuleType):
+        name = getattr(function, "__qualname__", type(function).__name__)
+        return f"{getattr(function, '__module__', None)}.{name}"
+    return f"{full_name(type(owner))}.{getattr(function, '__name__', '')}"
 
 
 def only_waits(function: object) -> bool:

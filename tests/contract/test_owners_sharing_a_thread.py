@@ -60,14 +60,16 @@ def test_copies_of_the_holders_context_reenter_one_at_a_time(
         assert not one.run(lock.acquire, False)
 
 
-def test_a_runner_created_before_acquire_sees_the_threads_token(
+def test_a_runner_created_before_acquire_needs_the_threads_context(
     client: fencedlock.Client, name: str
 ) -> None:
     async def read() -> fencedlock.FencingToken:
         return fencedlock.RLock(name, client=client).token
 
     with asyncio.Runner() as runner, fencedlock.RLock(name, client=client) as token:
-        assert runner.run(read()) == token
+        assert runner.run(read(), context=contextvars.copy_context()) == token
+        with pytest.raises(fencedlock.NotOwnedError):
+            runner.run(read())
 
 
 def test_released_locks_do_not_leak_context_variables(client: fencedlock.Client, name: str) -> None:

@@ -2,8 +2,9 @@
 
 import asyncio
 import contextvars
+from concurrent.futures import ThreadPoolExecutor
 
-from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
 import fencedlock
 from tests.contract.test_covered_code import ask, client, run  # noqa: F401
@@ -44,3 +45,14 @@ def test_another_request_in_the_same_thread_does_not_enter(run, client, name):
         await sync_to_async(lock.release)()
 
     run(main())
+
+
+def test_the_jobs_of_a_pool_stay_apart_if_they_call_through_asgiref(client, name):
+    lock = fencedlock.RLock(name, client=client)
+    acquire = sync_to_async(lambda: lock.acquire(blocking=False))
+
+    async def job():
+        return await acquire()
+
+    with ThreadPoolExecutor(1) as pool:
+        assert [pool.submit(async_to_sync(job)).result() for _ in range(2)] == [True, False]
