@@ -224,8 +224,8 @@ class Proxy:
                     with self.arrived:
                         self.held_replies.append((client, reply[begun:]))
                         self.arrived.notify_all()
-                elif fate is None:
-                    client.sendall(reply)
+                elif fate is None or isinstance(fate, bytes):
+                    client.sendall(fate or reply)
         if server not in self._deaf:
             hang_up(client)
 

@@ -6,7 +6,8 @@ import pytest
 import redis
 
 import fencedlock
-from fencedlock._backends.redis import backend, durability
+from fencedlock._backends.redis import backend
+from fencedlock._backends.redis.durability import survey
 from tests.backends.redis.redis_helpers import KEY, nodes_of
 from tests.support.actors import CONFLICTING_ROLE
 from tests.support.servers import REDIS_KINDS
@@ -22,7 +23,7 @@ def cache(own_server):
 
 @pytest.fixture
 def _frequent_surveys(monkeypatch):
-    for module in (backend, durability):
+    for module in (backend, survey):
         monkeypatch.setattr(module, "SURVEY_SECONDS", 0.05)
 
 
@@ -79,13 +80,22 @@ def test_inspecting_a_held_lock_gives_it_no_ttl(role, cache, actor_of, connect):
     assert ttl_of(cache) == -1
 
 
-@pytest.mark.parametrize("keep", [0, 5])
-def test_a_raised_floor_keeps_its_long_ttl_after_the_release(keep, cache, connect):
+@pytest.mark.parametrize("kind", REDIS_KINDS)
+def test_a_kept_lock_survives_a_full_cache(kind, own_server, connect):
+    server = own_server(kind, maxmemory="8mb", maxmemory_policy="volatile-ttl")
+    lock = fencedlock.RLock("x", client=connect(server.url))
+    lock.acquire()
+    lock.release(keep=600)
+    fill(server)
+    assert not lock.acquire(blocking=False)
+
+
+def test_a_raised_floor_keeps_its_long_ttl_after_the_release(cache, connect):
     client = connect(cache.url)
     client.raise_floor(fencedlock.FencingToken("x", 2**52))
     lock = fencedlock.RLock("x", client=client)
     lock.acquire()
-    lock.release(keep=keep)
+    lock.release()
     assert ttl_of(cache) > 365 * 86400
 
 
@@ -145,3 +155,11 @@ def test_a_later_change_of_the_policy_stops_grants_but_not_holders(cache, actor_
     eventually(lambda: not actor.client.inspect("x").locked)
     actor.do(held.renew)
     actor.do(held.release)
+    with cache.client() as raw:
+        raw.config_set("maxmemory-policy", "noeviction")
+
+    def is_granted():
+        with suppress(fencedlock.BackendMisconfiguredError):
+            return actor.take("lock", "x")
+
+    eventually(is_granted)

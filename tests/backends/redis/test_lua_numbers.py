@@ -74,7 +74,8 @@ def test_the_scripts_of_locks_pass_no_numbers(
     kept.acquire()
     kept.release(keep=99_940)
     with server.client() as raw:
-        assert 99_000_000 < raw.pttl("fencedlock:{kept}") <= 100_000_000
+        left_ms = raw.pttl("fencedlock:{kept}")
+    assert left_ms == -1 if policy == "volatile-lru" else 99_000_000 < left_ms <= 100_000_000
 
 
 def test_the_fence_passes_no_numbers(own_server: NewRedis) -> None:

@@ -7,8 +7,9 @@ from contextlib import closing
 import pytest
 
 import fencedlock
-from fencedlock._backends.redis import backend, confirmation, durability, replicas
-from fencedlock._backends.redis.info import Info
+from fencedlock._backends.redis import backend
+from fencedlock._backends.redis.durability import confirmation, replicas, survey
+from fencedlock._backends.redis.durability.info import Info
 from fencedlock._backends.redis.transport import connections
 from fencedlock._backends.redis.transport.commands import pack
 from fencedlock._base.handle import handle_of
@@ -20,6 +21,10 @@ from tests.support.servers import REDIS_KINDS, replicate_in_cluster, wait_for, w
 from tests.support.waiting import eventually
 
 GOING_ON = "has left or is silent: going on with"
+
+
+def withheld():
+    return pytest.raises(fencedlock.BackendUnavailableError, match="has not confirmed the grant")
 
 
 @pytest.fixture
@@ -57,7 +62,8 @@ def test_a_promoted_replica_knows_every_grant(kind, role, own_server, follow, ac
     holder = actor_of(master.url, ttl=600)
     assert holder.take(role, "before")
     link.forget()
-    assert holder.take(role, "after", timeout=0.3) is None
+    with withheld():
+        holder.take(role, "after", timeout=0.3)
     master.kill()
     promote(replica)
     rival = actor_of(replica.url)
@@ -92,7 +98,8 @@ def test_a_withheld_grant_is_withdrawn_when_its_caller_gives_up(own_server, foll
     replica, _ = follow(master)
     actor = actor_of(master.url, ttl=600, socket_timeout=2)
     replica.freeze()
-    assert actor.do(actor.make("RLock", "x").acquire, blocking=False) is False
+    with withheld():
+        actor.do(actor.make("RLock", "x").acquire, blocking=False)
     eventually(lambda: not actor.client.inspect("x").locked)
 
 
@@ -126,7 +133,8 @@ def test_a_silent_replica_delays_grants_for_a_time_and_costs_no_lock(
     assert f"{GOING_ON} 1" in caplog.text
     assert all(actor.do(lock.remaining) > 0 for lock in held)
     healthy.freeze()
-    assert actor.take("lock", "y", timeout=0.3) is None
+    with withheld():
+        actor.take("lock", "y", timeout=0.3)
 
 
 def test_threads_that_wait_for_a_replica_fail_no_other_call(
@@ -143,19 +151,21 @@ def test_threads_that_wait_for_a_replica_fail_no_other_call(
 
     use("first")
     replica.freeze()
-    assert not fencedlock.RLock("silent", client=client).acquire(timeout=1)
+    with withheld():
+        fencedlock.RLock("silent", client=client).acquire(timeout=1)
     with ThreadPoolExecutor() as threads, master.client() as raw:
         try:
             for name in "abcd":
                 threads.submit(use, name)
             eventually(lambda: raw.info()["blocked_clients"] >= 2)
-            assert fencedlock.RLock("x", client=client).acquire(timeout=4) is False
+            with withheld():
+                fencedlock.RLock("x", client=client).acquire(timeout=4)
         finally:
             replica.thaw()
 
 
 def test_a_replica_that_joins_later_counts(own_server, follow, actor_of, monkeypatch):
-    for module in (backend, durability):
+    for module in (backend, survey):
         monkeypatch.setattr(module, "SURVEY_SECONDS", 0.1)
     master = own_server()
     actor = actor_of(master.url)
@@ -163,7 +173,8 @@ def test_a_replica_that_joins_later_counts(own_server, follow, actor_of, monkeyp
     replica, _ = follow(master)
     eventually(lambda: actor.client._state.backend.durability._latest.replicas.needed)
     replica.freeze()
-    assert actor.take("lock", "x", timeout=0.3) is None
+    with withheld():
+        actor.take("lock", "x", timeout=0.3)
 
 
 @pytest.mark.parametrize("operation", ["renew", "detach", "keep", "attach"])
@@ -245,7 +256,8 @@ def test_a_wait_on_a_new_connection_does_not_confirm_an_earlier_grant(
         front.wait_for(lambda: front.held)
         front.rule = lambda request: None
         front.cut()
-        assert acquiring.result(60) is False
+        with withheld():
+            acquiring.result(60)
 
 
 @pytest.mark.parametrize("lack", ["durable=false", "INFO", "WAIT", "-info", "-wait"])
@@ -270,7 +282,8 @@ def test_a_client_object_takes_the_setting_as_an_argument(own_server, follow, co
     replica, _ = follow(master)
     replica.freeze()
     with master.client() as raw:
-        assert not fencedlock.RLock("x", client=connect(raw)).acquire(timeout=0.3)
+        with withheld():
+            fencedlock.RLock("x", client=connect(raw)).acquire(timeout=0.3)
         assert fencedlock.RLock("y", client=connect(raw, durable=False)).acquire(False)
 
 
@@ -303,6 +316,7 @@ def test_a_master_of_a_cluster_waits_for_its_replica(own_server, actor_of):
     actor = actor_of(cluster.url)
     actor.do(actor.take("lock", "x").release)
     replica.freeze()
-    assert actor.take("lock", "x", timeout=0.3) is None
+    with withheld():
+        actor.take("lock", "x", timeout=0.3)
     replica.thaw()
     assert actor.take("lock", "x")

@@ -5,7 +5,7 @@ import time
 from abc import abstractmethod
 from typing import TYPE_CHECKING
 
-from fencedlock._backends.redis.durability import SURVEY_SECONDS
+from fencedlock._backends.redis.durability.survey import SURVEY_SECONDS
 from tests.tools.faults.nemeses import NEMESES, Deed, Nemesis, down, frozen
 from tests.tools.faults.rules import Bounds
 from tests.tools.faults.targets.base import Target

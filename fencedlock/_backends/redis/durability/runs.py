@@ -1,6 +1,6 @@
 """What a client knows of one run of a server, from its start to its end."""
 
-from fencedlock._backends.redis.replicas import Replicas
+from fencedlock._backends.redis.durability.replicas import Replicas
 from fencedlock._platform.clock import now_seconds
 from fencedlock.errors import BackendMisconfiguredError
 

@@ -1,14 +1,14 @@
 """Decides how many replicas must confirm a write.
 
-Without ``min_replicas``, those are the replicas that are online. The number rises as soon as
-``INFO`` shows another one. It falls only in a *recount*: after callers have waited in vain, a new
+Without ``min_replicas``, those are the replicas that are online. The number rises as soon as a
+survey finds another one. It falls only in a *recount*: after callers have waited in vain, a new
 connection looks up the master again. A replica that is being promoted leaves too, and the lookup
 then leads to that replica instead.
 """
 
 import math
 
-from fencedlock._backends.redis.info import SILENT_SECONDS
+from fencedlock._backends.redis.durability.info import SILENT_SECONDS
 from fencedlock._backends.redis.scripts import whole_ms
 from fencedlock._backends.redis.transport.commands import pack
 from fencedlock._platform.clock import now_seconds
@@ -16,8 +16,11 @@ from fencedlock._platform.log import logger
 from fencedlock._transport.failures import record_attempt
 from fencedlock.errors import BackendUnavailableError
 
+SLOW_SECONDS = 2.4
+"""How long callers wait for a replica that acknowledges late. By then, silence would show."""
+
 IGNORE_SECONDS = 60.0
-"""How long a replica is left out after it has held up grants for :data:`SILENT_SECONDS`.
+"""How long a replica is left out after it has held up grants for too long.
 
 By default, the master has dropped a silent replica by then.
 """
@@ -78,10 +81,12 @@ class Replicas:
         """Return True if :attr:`needed` should rise to this number."""
         return online > self.needed and now_seconds() >= self._ignores_until and not self.is_fixed
 
-    def recount(self, online: int) -> None:
+    def recount(self, online: int, *, is_silent: bool) -> None:
         """Stop waiting for the replicas that have left, or have held up grants for too long."""
         self._recount_after_seconds = self._waited_seconds + self._recount_seconds
-        if self._waited_seconds >= SILENT_SECONDS:
+        # Silence may be the beginning of a failover. A replica that acknowledges is only slow.
+        is_slow = online >= self.needed and not is_silent
+        if self._waited_seconds >= (SLOW_SECONDS if is_slow else SILENT_SECONDS):
             self._ignores_until = now_seconds() + IGNORE_SECONDS
             online = min(online, self._confirmed)
         if online < self.needed:

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from fencedlock._backends.redis.replicas import Replicas
+from fencedlock._backends.redis.durability.replicas import Replicas
 from fencedlock._backends.redis.transport.pipe import Pipe, Request
 from fencedlock._backends.redis.transport.wire import LineReply, Wire
 from fencedlock._platform.clock import now_seconds

@@ -7,8 +7,8 @@ copy of the request has done the work. That copy may have come through another c
 
 from enum import Enum, auto
 
-from fencedlock._backends.redis.replicas import Replicas
-from fencedlock._backends.redis.runs import GRANTS, WITHHELD, Run
+from fencedlock._backends.redis.durability.replicas import Replicas
+from fencedlock._backends.redis.durability.runs import GRANTS, WITHHELD, Run
 from fencedlock._backends.redis.transport.connections import MIN_WAIT_SECONDS
 from fencedlock._backends.redis.transport.wire import LineReply, Wire
 from fencedlock._platform.clock import now_seconds

@@ -1,0 +1,18 @@
+"""Decides whether a grant counts, on a server that can forget a held lock.
+
+**A grant counts only if the server will remember it, and has forgotten no holder that may still be
+working. What a server does not show counts as unsafe.** Until a grant counts, a caller waits. If it
+can't wait, it gets BackendUnavailableError with the reason, because nobody else has the lock.
+
+- **Eviction.** Unless ``INFO`` rules eviction out, a held lock has no TTL (``lua/pinned.lua``). A
+  server that may evict keys without a TTL is refused.
+- **Failover.** The replicas have to confirm each grant. ``replicas.py`` counts them,
+  ``confirmation.py`` waits for them, and ``shared_wait.py`` does that for an event loop.
+- **Restart.** A server that may have lost data grants nothing during a *pause* of one lease. By its
+  end, a holder that is cut off has stopped. Acquisitions are sent with a deadline in the past, so
+  that they take nothing from the holders that return.
+- **Reclaim.** After the master has changed, a holder restores its own hold (``reclaims.py``).
+
+``survey.py`` reads ``INFO`` (``info.py``) on each new connection, and sets the conditions of the
+server's run (``runs.py``). ``durable=false`` turns all of this off.
+"""
