@@ -187,7 +187,7 @@ class Model:
             return world.clock < rivals_since + IDLE or self.without == "recent"
         if record.token >= me.token:
             return self.without == "later"
-        is_from_before = record.token < (world.started_at - world.lag) * TOKENS_PER_TICK
+        is_from_before = me.token < (world.started_at - world.lag) * TOKENS_PER_TICK
         is_older = world.clock < world.paused_until and is_from_before and self.without != "older"
         return record.is_restored or is_older or self.without == "lower"
 
