@@ -471,3 +471,28 @@ class TestDrivers:
                 r"one of psycopg, psycopg2, asyncpg\. .* cursor\.connection",
             ):
                 FENCE.check(wrong, NEW)
+
+
+@pytest.mark.parametrize("own", ["0", "50ms", "1h"])
+def test_a_check_limits_its_wait_and_then_restores_the_setting(own, connect, protected):
+    db = connect(options=f"-c lock_timeout={own}")
+    db.execute(
+        "CREATE FUNCTION seen() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "
+        "PERFORM set_config('test.seen', current_setting('lock_timeout'), true); RETURN NEW; "
+        "END $$; CREATE TRIGGER seen BEFORE INSERT ON fences FOR EACH ROW EXECUTE FUNCTION seen()"
+    )
+    FENCE.check(db, NEW)
+    settings = db.execute("SELECT current_setting('test.seen'), current_setting('lock_timeout')")
+    assert settings.fetchall() == [("30s" if own == "0" else own, own)]
+
+
+def test_a_check_that_gives_up_says_how_to_find_the_blocker(connect, protected):
+    frozen, waiter = connect(), connect(options="-c lock_timeout=50ms")
+    FENCE.check(frozen, NEW)
+    with pytest.raises(errors.LockNotAvailable) as caught:
+        FENCE.check(waiter, NEW)
+    waiter.rollback()
+    (note,) = caught.value.__notes__
+    query = note.partition("run: ")[2].partition(". pg_terminate")[0]
+    assert [pid for pid, *_ in waiter.execute(query)] == [frozen.info.backend_pid]
+    frozen.commit()

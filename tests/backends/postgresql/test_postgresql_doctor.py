@@ -1,7 +1,6 @@
 """The findings of ``fencedlock doctor`` on PostgreSQL and behind PgBouncer."""
 
 import json
-import re
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from typing import Any
@@ -33,24 +32,6 @@ def test_doctor_warns_of_settings_that_can_lose_a_grant(
         assert f"warning: {risk}" in report
     assert "survive a crash" not in report
     assert "durable=false" in findings(f"{server.url}?durable=false", capfd)
-
-
-def test_doctor_warns_of_an_asynchronous_standby_only_if_the_client_is_unprotected(
-    own_server: Callable[..., Any], capfd: pytest.CaptureFixture[str]
-) -> None:
-    database = Database(own_server("pgbouncer"))
-    role = database.new_role()
-    database.sql(f"GRANT CREATE ON DATABASE {database.name} TO {role}")
-    assert "replication" not in findings(database.url(role), capfd)
-    database.server.standby()
-    protected = findings(database.direct_url(role), capfd)
-    assert "ok: replication is asynchronous, so locks are busy for 30 s after" in protected
-    assert "unprotected" not in protected
-    warning = "warning: replication is asynchronous, and this client is unprotected, .*"
-    assert re.search(warning + "without the pooler", findings(database.url(role), capfd))
-    database.sql(f"REVOKE TEMPORARY ON DATABASE {database.name} FROM PUBLIC")
-    assert re.search(warning + "TEMPORARY", findings(database.direct_url(role), capfd))
-    assert "replication" not in findings(database.direct_url(role, durable="false"), capfd)
 
 
 def test_the_doctor_says_that_waiters_poll_behind_a_pooler(

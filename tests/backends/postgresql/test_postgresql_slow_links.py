@@ -25,7 +25,7 @@ def link(postgresql: PostgreSQLLockServer) -> Iterator[PostgreSQLProxy]:
 
 def assert_is_renewed(lock: fencedlock.Lock, link: PostgreSQLProxy) -> None:
     link.requests.clear()
-    eventually(lambda: lock.lost.is_set() or b"".join(link.requests).count(b"renew_v1") >= 3)
+    eventually(lambda: lock.lost.is_set() or b"".join(link.requests).count(b".renew_") >= 3)
     assert not lock.lost.is_set()
     lock.ensure_held()
 

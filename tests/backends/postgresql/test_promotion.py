@@ -1,4 +1,4 @@
-"""After a crash that promotes an asynchronous standby, locks are busy for one lease."""
+"""After a promotion, no lock is granted for one lease."""
 
 import asyncio
 import time
@@ -9,8 +9,9 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._cli.doctor import ERROR, examine
-from tests.backends.postgresql.databases import require_standby, url_of
-from tests.backends.postgresql.helpers import crash, exercise
+from tests.backends.postgresql.databases import url_of
+from tests.backends.postgresql.helpers import crash
+from tests.support.postgresql_servers import PgBouncerServer
 from tests.support.waiting import eventually, queue_up, reaches
 
 pytestmark = pytest.mark.slow
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.slow
 FOREVER = 3600
 """A pause or a lease of this length outlasts the test."""
 
-MARK_SECONDS = "fencedlock._backends.postgresql.server.MARK_SECONDS"
+PAUSED = "was promoted and may have forgotten held locks"
 
 
 @pytest.fixture(params=["postgresql18", "postgresql"])
@@ -41,7 +42,7 @@ def stall(primary, standby):
 
 def fail_over(primary, standby):
     primary.kill()
-    standby.promote()
+    standby.promote(pauses=True)
 
 
 def promoted_after_a_crash(primary, connect, **settings):
@@ -54,15 +55,15 @@ def promoted_after_a_crash(primary, connect, **settings):
 
 
 def grants(client, name="free"):
-    lock = fencedlock.Lock(name, client=client)
-    is_granted = lock.acquire(blocking=False)
-    if is_granted:
-        lock.release()
-    return is_granted
-
-
-def markers(server):
-    return server.sql("SELECT relname FROM pg_class WHERE relpersistence = 't'")
+    """Return True if a free lock is granted, and False if the server pauses."""
+    eventually(lambda: reaches(client))
+    try:
+        with fencedlock.Lock(name, client=client).within(0):
+            return True
+    except fencedlock.BackendUnavailableError as error:
+        if PAUSED not in str(error):
+            raise
+        return False
 
 
 def new_role(server):
@@ -91,7 +92,7 @@ def test_a_forgotten_lock_is_granted_only_after_its_lease(is_superuser, primary,
     assert grants(connect(standby.url + user, ttl=2, lock_delay=1))
 
 
-def test_every_kind_of_lock_is_busy_and_one_line_says_why(start, connect, caplog):
+def test_every_kind_of_lock_raises_and_one_line_says_why(start, connect, caplog):
     client = connect(promoted_after_a_crash(start(), connect).url, ttl=FOREVER)
 
     def locks(package):
@@ -101,18 +102,18 @@ def test_every_kind_of_lock_is_busy_and_one_line_says_why(start, connect, caplog
         exclusive = [kind(kind.__name__, client=client) for kind in kinds]
         return [*exclusive, rwlock.read, rwlock.write, semaphore.permit(), semaphore.permit(2)]
 
-    async def try_in_tasks(**options):
-        return await asyncio.gather(
-            *[each.acquire(**options) for each in locks(fencedlock.asyncio)]
-        )
+    async def try_in_task(lock, **options):
+        await lock.acquire(**options)
 
     eventually(lambda: reaches(client))
     for options in ({"blocking": False}, {"timeout": 0.2}):
-        assert not any(lock.acquire(**options) for lock in locks(fencedlock))
-        assert not any(asyncio.run(try_in_tasks(**options)))
-    assert caplog.text.count("failed over to an asynchronous standby") == 1
-    errors = [text for severity, text in examine(client) if severity == ERROR]
-    assert [text[:18] for text in errors] == ["all locks are busy"]
+        for lock, of_task in zip(locks(fencedlock), locks(fencedlock.asyncio), strict=True):
+            with pytest.raises(fencedlock.BackendUnavailableError, match=PAUSED):
+                lock.acquire(**options)
+            with pytest.raises(fencedlock.BackendUnavailableError, match=PAUSED):
+                asyncio.run(try_in_task(of_task, **options))
+    assert caplog.text.count(PAUSED) == 1
+    assert [PAUSED in text for severity, text in examine(client) if severity == ERROR] == [True]
 
 
 @pytest.mark.parametrize("kind", ["thread", "task"])
@@ -188,70 +189,74 @@ def test_a_first_client_that_comes_late_does_not_pause(primary, connect):
     assert grants(connect(standby.url, ttl=1))
 
 
-def test_autovacuum_does_not_prevent_the_pause(primary, connect):
-    with closing(primary.connect()) as session:
-        session.execute("CREATE TEMPORARY TABLE orphan ()")
-        standby = promoted_after_a_crash(primary, connect, autovacuum_naptime="1s")
-    eventually(lambda: ("orphan",) not in markers(standby))
-    assert not grants(connect(standby.url, ttl=FOREVER))
-
-
-def test_the_pause_outlasts_the_leftover_and_a_restart(primary, connect):
+def test_the_pause_outlasts_a_restart(primary, connect):
     standby = promoted_after_a_crash(primary, connect)
-    connect(standby.url).ping()
-    ((view,),) = standby.sql("SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 't'")
-    standby.sql(f"DROP VIEW {view}")
+    assert not grants(connect(standby.url, ttl=FOREVER))
     standby.shut_down()
     standby.start()
     assert not grants(connect(standby.url, ttl=FOREVER))
 
 
-def test_a_standby_that_joins_later_is_noticed(start, connect, monkeypatch):
-    monkeypatch.setattr(MARK_SECONDS, 0.1)
-    primary = start()
-    client = connect(primary.url)
-    assert grants(client)
-    assert not markers(primary)
+def test_the_pause_needs_no_direct_connection_and_no_earlier_client(primary, connect, tmp_path):
     standby = primary.standby()
-    eventually(lambda: grants(client) and markers(primary))
-    stall(primary, standby)
     fail_over(primary, standby)
-    assert not grants(connect(standby.url, ttl=FOREVER))
+    pooler = PgBouncerServer(tmp_path, standby).start()
+    with closing(pooler):
+        assert not grants(connect(pooler.url, ttl=FOREVER))
+        assert not standby.sql("SELECT FROM pg_class WHERE relpersistence = 't'")
 
 
-def test_a_synchronous_standby_that_grants_do_not_wait_for_causes_a_pause(start, connect):
-    primary = start(synchronous_commit="local", synchronous_standby_names="standby")
-    standby = promoted_after_a_crash(primary, connect, synchronous_standby_names="")
-    assert not grants(connect(standby.url, ttl=FOREVER))
-
-
-# --- no pause
-
-
-def test_durable_false_turns_the_pause_off(start, connect):
-    primary = start()
+def test_a_switchover_pauses_until_the_operator_ends_that(primary, connect):
     standby = primary.standby()
-    assert grants(connect(f"{primary.url}?durable=false"))
-    assert not markers(primary)
-    connect(primary.url).ping()
-    stall(primary, standby)
-    fail_over(primary, standby)
-    assert grants(connect(f"{standby.url}?durable=false", ttl=FOREVER))
+    client = connect(url_of(primary, standby), ttl=FOREVER)
+    with fencedlock.Lock("x", client=client):
+        primary.sql("SELECT fencedlock.end_pause_v1()")  # Too early, so it has no effect.
+        catch_up(primary, standby)
+        primary.shut_down()
+        standby.promote(pauses=True)
+        assert not grants(client)
+        standby.sql("SELECT fencedlock.end_pause_v1()")
+        assert grants(client)
+        assert not fencedlock.Lock("x", client=connect(standby.url)).acquire(blocking=False)
+
+
+def test_the_settings_choose_the_length_of_the_pause(start, connect):
+    url = promoted_after_a_crash(start(), connect).url
+    assert grants(connect(url, ttl=FOREVER, durable=False))
+    assert grants(connect(url, ttl=FOREVER, quarantine=0))
+    assert not grants(connect(url, ttl=0.1, quarantine=FOREVER))
+    with pytest.raises(fencedlock.BackendUnavailableError, match=PAUSED):
+        fencedlock.Lock("long", ttl=FOREVER, client=connect(url, ttl=0.1)).acquire(timeout=1)
+
+
+def test_a_call_of_an_earlier_client_finds_the_lock_busy(start, connect):
+    standby = promoted_after_a_crash(start(), connect)
+    call = (
+        "SELECT fencedlock.acquire_v1('a/b', NULL, 'c/1', '', %s, NULL, %s, 0, true, 1, 0, 0, %s)"
+    )
+    for mode, word in [("try", "busy"), ("join", "waiting")]:
+        assert standby.sql(call, [mode, FOREVER * 10**6, 2**62])[0][0].split()[0] == word
+
+
+def test_the_record_of_another_cluster_hides_no_pause(primary, connect):
+    standby = promoted_after_a_crash(primary, connect)
+    standby.sql("SELECT fencedlock.end_pause_v1()")
+    assert grants(connect(standby.url, ttl=FOREVER))
+    ((own,),) = standby.sql("SELECT system_identifier::text FROM pg_control_system()")
+    standby.sql("UPDATE fencedlock.waiters SET claim = replace(claim, %s, '1')", [own])
     assert not grants(connect(standby.url, ttl=FOREVER))
 
 
-def test_a_crash_recovery_and_a_later_switchover_cause_no_pause(primary, connect):
-    standby = primary.standby(wal_retrieve_retry_interval="50ms")
-    assert fencedlock.Lock("x", client=connect(primary.url)).acquire()
-    crash(primary)
-    assert markers(primary)
-    # This client has no marker, which could replace the leftover.
-    connect(f"{primary.url}?durable=false").ping()
-    catch_up(primary, standby)
-    primary.shut_down()
-    standby.promote()
-    assert markers(standby)
-    assert grants(connect(standby.url, ttl=FOREVER), "other")
+@pytest.mark.parametrize("is_aurora", [False, True])
+def test_a_server_that_hides_its_timeline_pauses_after_its_start(is_aurora, start, connect):
+    server = start()
+    url = server.url + new_role(server)
+    server.sql("REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")
+    if is_aurora:
+        server.sql(
+            "CREATE FUNCTION pg_catalog.aurora_version() RETURNS int LANGUAGE sql AS 'SELECT 1'"
+        )
+    assert grants(connect(url, ttl=FOREVER)) == is_aurora
 
 
 def test_a_crash_recovery_causes_no_pause(primary, connect):
@@ -259,66 +264,16 @@ def test_a_crash_recovery_causes_no_pause(primary, connect):
     client = connect(primary.url, ttl=FOREVER)
     assert grants(client)
     crash(primary)
-    eventually(lambda: reaches(client))
     assert grants(client, "other")
 
 
-def test_a_switchover_causes_no_pause(primary, connect):
-    standby = primary.standby()
-    client = connect(url_of(primary, standby), ttl=FOREVER)
-    with fencedlock.Lock("x", client=client):
-        catch_up(primary, standby)
-        assert markers(standby)
-        primary.shut_down()
-        standby.promote()
-        eventually(lambda: reaches(client))
-        assert grants(client)
-        assert not grants(connect(standby.url), "x")
-
-
-def test_a_standby_that_has_become_synchronous_causes_no_pause(primary, connect, monkeypatch):
-    monkeypatch.setattr(MARK_SECONDS, 0.1)
-    standby = primary.standby()
-    client = connect(primary.url)
-    assert grants(client)
-    assert markers(primary)
-    require_standby(primary)
-    eventually(lambda: grants(client) and not markers(primary))
-    stall(primary, standby)
-    fail_over(primary, standby)
-    assert grants(connect(standby.url, ttl=FOREVER), "other")
-
-
-def test_a_server_without_a_standby_gets_no_further_request(postgresql, connect, monkeypatch, name):
-    monkeypatch.setattr(MARK_SECONDS, 0.0)
+def test_a_free_lock_needs_no_further_request(postgresql, connect, name):
     connect(postgresql.url).ping()
     with closing(postgresql.proxy()) as link, connect(link.url, ttl=FOREVER) as client:
-        assert grants(client, name)
+        with fencedlock.Lock(name, client=client):
+            pass
         queries = [request for request in link.requests if request.startswith(b"Q")]
     assert len([each for each in queries if b"confirm_v1" not in each]) == 3  # with the greeting
-
-
-# --- clients that can't leave a marker
-
-
-@pytest.mark.parametrize(
-    "privilege",
-    [
-        "TEMPORARY ON DATABASE postgres",
-        "USAGE ON LANGUAGE plpgsql",
-        "SELECT ON pg_stat_replication",
-        "EXECUTE ON FUNCTION pg_current_wal_lsn",
-    ],
-)
-def test_locks_work_without_a_privilege(privilege, start, connect, contender):
-    primary = start()
-    url = primary.url + new_role(primary)
-    with fencedlock.connect(url) as installer:
-        installer.ping()
-    primary.sql(f"REVOKE {privilege} FROM PUBLIC")
-    primary.standby()
-    exercise(connect(url), contender)
-    assert not markers(primary)
 
 
 def test_a_role_that_may_not_see_other_sessions_pauses_for_one_lease(start, connect):
@@ -327,13 +282,6 @@ def test_a_role_that_may_not_see_other_sessions_pauses_for_one_lease(start, conn
     connect(primary.url + user).ping()
     primary.sql("REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
     url = promoted_after_a_crash(primary, connect).url + user
-    assert not grants(connect(url, ttl=FOREVER))
-    with fencedlock.Lock("x", client=connect(url, ttl=1)).within(60):
-        assert grants(connect(url, ttl=1))
-
-
-def test_no_marker_is_left_in_the_sessions_of_a_pooler(own_server, connect, contender):
-    pooler = own_server("pgbouncer")
-    pooler.standby()
-    exercise(connect(pooler.url), contender)
-    assert not markers(pooler)
+    with pytest.raises(fencedlock.BackendUnavailableError, match=PAUSED):
+        fencedlock.Lock("x", client=connect(url, ttl=FOREVER)).acquire(timeout=1)
+    assert fencedlock.Lock("x", client=connect(url, ttl=1)).acquire(timeout=60)

@@ -30,7 +30,8 @@ class Bystander:
         """Its ``application_name``, and the prefix of its locks."""
         self._client = fencedlock.connect(
             f"{target.direct_url()}&application_name={self.name}",
-            ttl=target.lease_seconds,  # the length of its pause after a failover
+            ttl=target.lease_seconds,
+            quarantine=target.lease_seconds,
             socket_timeout=target.socket_timeout_seconds,
         )
         self._held: dict[str, fencedlock.Lock] = {}

@@ -75,7 +75,9 @@ def test_a_standby_is_retried_while_the_old_primary_is_unresponsive(
     standby = primary.standby(log_connections="on")
     primary.freeze()
     log = standby.folder / "log"
-    client = connect(f"{url_of(primary, standby)}?{NEVER}", socket_timeout=600, ttl=3600)
+    client = connect(
+        f"{url_of(primary, standby)}?{NEVER}&quarantine=0", socket_timeout=600, ttl=3600
+    )
     locker = contender("thread", client)
     locker.tell("acquire", "x", blocking=False)
     eventually(lambda: "application_name=fencedlock" in log.read_text())

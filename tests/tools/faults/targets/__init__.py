@@ -13,7 +13,11 @@ from tests.tools.faults.targets.postgresql import (
     PgBouncerTarget,
     PostgreSQLTarget,
 )
-from tests.tools.faults.targets.postgresql_standbys import AsynchronousTarget, SynchronousTarget
+from tests.tools.faults.targets.postgresql_standbys import (
+    AsynchronousTarget,
+    PooledAsynchronousTarget,
+    SynchronousTarget,
+)
 from tests.tools.faults.targets.quorum import QuorumTarget
 from tests.tools.faults.targets.redis import RedisTarget
 from tests.tools.faults.targets.sentinel import SentinelTarget
@@ -38,6 +42,7 @@ TARGETS: dict[str, Callable[[Path], Target]] = {
     "postgresql-async-system": partial(AsynchronousTarget, programs="postgresql"),
     "pgbouncer": PgBouncerTarget,
     "pgbouncer-listen": ListeningPgBouncerTarget,
+    "pgbouncer-async": PooledAsynchronousTarget,
 }
 
 DEPLOYMENTS = (

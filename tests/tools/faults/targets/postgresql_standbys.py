@@ -14,7 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tests.support.postgresql_programs import process_folder
-from tests.support.postgresql_servers import PostgreSQLLockServer, ReplicationChain, any_postgresql
+from tests.support.postgresql_servers import (
+    PgBouncerServer,
+    PostgreSQLLockServer,
+    ReplicationChain,
+    any_postgresql,
+)
 from tests.support.servers import wait_for
 from tests.tools.faults import clocks, planned
 from tests.tools.faults.bystanders import Bystander, bystander_of
@@ -321,11 +326,33 @@ class AsynchronousTarget(StandbysTarget):
     is_synchronous = False
     nemeses = (
         *OF_ANY_POSTGRESQL,
-        *(replace(nemesis, breaks_exclusion=True, aftermath_leases=1) for nemesis in FAILOVERS),
+        *(replace(nemesis, aftermath_leases=1) for nemesis in FAILOVERS),
     )
 
     def prepared_stores(self) -> dict[str, Any]:
         return {}  # A register would lose its latest writes together with the locks.
+
+
+class PooledAsynchronousTarget(AsynchronousTarget):
+    """The same, with a PgBouncer in transaction mode in front of each server."""
+
+    kind = "pgbouncer-async"
+    poolers: Sequence[PgBouncerServer] = ()
+
+    def start(self) -> None:
+        super().start()
+        folders = [self.folder / f"pooler{number}" for number in range(len(self.members))]
+        for folder, member in zip(folders, self.members, strict=True):
+            folder.mkdir()
+            self.poolers = [*self.poolers, PgBouncerServer(folder, member).start()]
+
+    def stop(self) -> None:
+        for pooler in self.poolers:
+            pooler.kill_pooler()
+        super().stop()
+
+    def ports(self) -> list[int]:
+        return [pooler.port for pooler in self.poolers]
 
 
 def _target(run: Run) -> StandbysTarget:
