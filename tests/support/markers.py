@@ -41,6 +41,8 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Import only the files with smoke tests for a smoke run, which lacks most other packages."""
+    if collection_path == config.rootpath / "tests/ordinary":
+        return True  # It has its own packages. pytest still collects it if the command names it.
     if config.option.markexpr not in ("smoke", "smoke and ci"):
         return None
     files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
