@@ -544,7 +544,7 @@ def test_only_an_old_primary_or_an_asynchronous_standby_may_show_a_released_hold
 ) -> None:
     story = Story()
     tells_counts_of_a_hold_that_was_released(story)
-    story.fault(name, 3.5, healed, "*", breaks_exclusion=is_asynchronous)
+    story.fault(name, 3.5, healed, "*", misses_commits=is_asynchronous)
     assert ("counts" not in broken(story.history())) is excused
 
 

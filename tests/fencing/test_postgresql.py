@@ -484,6 +484,9 @@ def test_a_check_limits_its_wait_and_then_restores_the_setting(own, connect, pro
     FENCE.check(db, NEW)
     settings = db.execute("SELECT current_setting('test.seen'), current_setting('lock_timeout')")
     assert settings.fetchall() == [("30s" if own == "0" else own, own)]
+    with pytest.raises(StaleTokenError):
+        FENCE.check(db, OLD)
+    assert db.execute("SHOW lock_timeout").fetchall() == [(own,)]
 
 
 def test_a_check_that_gives_up_says_how_to_find_the_blocker(connect, protected):

@@ -86,6 +86,31 @@ def test_a_missed_hold_replaces_its_predecessor_whose_release_was_missed(failove
     assert not any(renews(first, handle) for handle in earlier.values())
 
 
+def test_a_broken_hold_does_not_return_after_its_successor_has(failover):
+    stall(failover.primary, failover.standby)
+    first, second = failover.actor(), failover.actor()
+    earlier = take_all(first, CONFLICTING_ROLE.values())
+    for name in ROLES:
+        first.client.force_release(name)
+    later = take_all(second)
+    fail_over(failover.primary, failover.standby)
+    failover.arrive(second)
+    for handle in later.values():
+        assert renews(second, handle)
+        second.do(handle.release)
+    failover.arrive(first)
+    assert not any(renews(first, handle) for handle in earlier.values())
+
+
+def test_a_writer_and_its_own_reader_both_come_back(failover):
+    stall(failover.primary, failover.standby)
+    holder = failover.actor()
+    held = [holder.take(role, "x") for role in ("writer", "reader")]
+    fail_over(failover.primary, failover.standby)
+    failover.arrive(holder)
+    assert all(renews(holder, handle) for handle in held * 2)
+
+
 def test_a_holder_is_told_of_a_rival_that_has_come_and_gone(failover):
     stall(failover.primary, failover.standby)
     holder = failover.actor()

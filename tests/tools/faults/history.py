@@ -148,6 +148,7 @@ class Fault:
     breaks_exclusion: bool
     healed: float = math.inf
     """The time at which the direct consequences were over."""
+    misses_commits: bool = False
 
     def hits(self, who: str) -> bool:
         process = process_of(who)
@@ -304,7 +305,11 @@ class History:
             if data["phase"] == "begin":
                 self.faults.append(
                     Fault(
-                        data["name"], event.at, frozenset(data["targets"]), data["breaks_exclusion"]
+                        data["name"],
+                        event.at,
+                        frozenset(data["targets"]),
+                        data["breaks_exclusion"],
+                        misses_commits=data.get("misses_commits", False),
                     )
                 )
             else:

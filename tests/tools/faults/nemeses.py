@@ -32,6 +32,8 @@ class Nemesis:
     """The shortest and the longest time that it lasts, in leases."""
     breaks_exclusion: bool = False
     """True if, as documented, two may believe to hold a lock at the same time after this."""
+    misses_commits: bool = False
+    """True if a break, ``detach()`` or ``attach()`` can be forgotten. That excuses no overlap."""
     aftermath_leases: float = 0.0
     """How long its direct consequences may last after it was healed, in leases."""
     not_with: tuple[str, ...] = ()

@@ -425,6 +425,7 @@ class Run:
             "phase": phase,
             "targets": targets,
             "breaks_exclusion": nemesis.breaks_exclusion,
+            "misses_commits": nemesis.misses_commits,
         }
         aftermath_seconds = nemesis.aftermath_leases * self.target.lease_seconds
         self._recorder.write("run", NOTE, "fault", **data, aftermath_seconds=aftermath_seconds)

@@ -137,10 +137,8 @@ class Story:
         given = {"token": token, "grant": token, "claim": claim}
         self.operation("operator/0", "force", begun, ended, given, outcome)
 
-    def fault(
-        self, name: str, begun: float, healed: float, *targets: str, breaks_exclusion: bool = False
-    ) -> None:
-        data = {"name": name, "targets": list(targets), "breaks_exclusion": breaks_exclusion}
+    def fault(self, name: str, begun: float, healed: float, *targets: str, **traits: bool) -> None:
+        data = {"name": name, "targets": list(targets), "breaks_exclusion": False, **traits}
         self.tell(begun, "run", NOTE, "fault", "", phase="begin", **data)
         self.tell(healed, "run", NOTE, "fault", "", phase="end", **data)
 

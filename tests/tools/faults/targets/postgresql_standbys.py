@@ -319,14 +319,14 @@ class SynchronousTarget(StandbysTarget):
 class AsynchronousTarget(StandbysTarget):
     """Commits do not wait for the standby, so a failover may lose the latest grants.
 
-    It may also revive holds that had ended. The bystander checks that the grants pause.
+    It may also revive holds that had ended. The pause and the reclaims must still prevent overlaps.
     """
 
     kind = "postgresql-async"
     is_synchronous = False
     nemeses = (
         *OF_ANY_POSTGRESQL,
-        *(replace(nemesis, aftermath_leases=1) for nemesis in FAILOVERS),
+        *(replace(nemesis, misses_commits=True, aftermath_leases=1) for nemesis in FAILOVERS),
     )
 
     def prepared_stores(self) -> dict[str, Any]:
@@ -353,6 +353,10 @@ class PooledAsynchronousTarget(AsynchronousTarget):
 
     def ports(self) -> list[int]:
         return [pooler.port for pooler in self.poolers]
+
+    def url(self, endpoints: Sequence[str]) -> str:
+        # PgBouncer goes on telling new clients that its server is a standby.
+        return f"{super().url(endpoints)}&target_session_attrs=any"
 
 
 def _target(run: Run) -> StandbysTarget:
