@@ -1,11 +1,12 @@
 """A checked Django transaction refuses to write an object that was loaded before the check."""
 
 import asyncio
+import copy
 import pickle
 import unittest
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from importlib import import_module
 from typing import Any
 
@@ -190,6 +191,40 @@ def test_a_related_object_has_its_own_age(bank: Bank) -> None:
             customer.save()
         with refused():
             account.save()
+
+
+@pytest.mark.parametrize(
+    "make", [copy.copy, copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))]
+)
+def test_a_copy_is_as_current_as_its_original(make, bank, monkeypatch):
+    monkeypatch.setattr(apps, "get_model", apps.get_registered_model)
+    old = bank.outdated()
+    with bank.lock() as token:
+        with bank.transaction(token):
+            undone = make(bank.accounts.get())
+            transaction.set_rollback(True, bank.alias)
+        with bank.transaction(token):
+            for each in (make(old), undone):
+                with refused(".*query cache"):
+                    deposit(each)
+            deposit(make(bank.accounts.get()))
+    assert bank.balance() == 11
+
+
+@pytest.mark.parametrize("bank", ["postgresql"], indirect=True)
+def test_checked_transactions_share_one_receiver(bank):
+    before = len(signals.post_init.receivers)
+
+    def count_inside(name):
+        with closing(connections[bank.alias]), bank.lock(name) as token, bank.transaction(token):
+            return len(signals.post_init.receivers)
+
+    with bank.checked(), ThreadPoolExecutor(1) as other:
+        assert other.submit(count_inside, "other").result() == before + 1
+        with refused():
+            deposit(other.submit(bank.accounts.get).result())
+        other.submit(connections.close_all).result()
+    assert len(signals.post_init.receivers) == before
 
 
 def test_an_object_from_a_cache_is_refused(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
