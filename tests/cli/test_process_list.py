@@ -135,6 +135,29 @@ def test_a_console_script_hides_the_password_and_keeps_its_name(
     assert psutil.Process(run.pid).name() == "fencedlock" or sys.platform != "linux"
 
 
+def test_thousands_of_arguments_that_look_secret_reach_the_command(url, start):
+    urls = [f"https://example.org/secret/logo-{number}@2x.png" for number in range(5000)]
+    script = 'echo $#; echo "${5000}"; cat /proc/$PPID/cmdline; env'
+    run = start(
+        *MODULE,
+        "run",
+        "x",
+        "--url",
+        url,
+        "--",
+        "sh",
+        "-c",
+        script,
+        "sh",
+        *urls,
+        url,
+        FENCEDLOCK_URL="memory://",
+    )
+    output = run.communicate()[0]
+    assert output.splitlines()[:2] == ["5001", urls[-1]]
+    assert SECRET not in output
+
+
 def test_the_command_gets_its_real_arguments_and_no_other_password(url: str, start: Start) -> None:
     command = ["sh", "-c", 'echo "$0"; env', "https://joe@example.org/é"]
     run = start(*MODULE, "run", "x", "--url", url, "--", *command, FENCEDLOCK_URL="memory://")

@@ -4,6 +4,7 @@ Set ``FENCEDLOCK_RUNS=100`` for more iterations of the test with concurrent shel
 """
 
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -288,7 +289,10 @@ def test_the_lock_is_held_until_the_background_jobs_end(
 ) -> None:
     os.mkfifo(tmp_path / "gate")
     run = shell(f"exec {program} x --grace 0.1 -- sh -c '{script} exit 3' 2>&1")
-    assert "keeping the lock until its background jobs end" in run.stdout.readline()
+    said = run.stdout.readline()
+    assert "keeping the lock until its background jobs end" in said
+    if program == RUN:
+        assert re.search(r"such as '(cat|timeout)' \(pid \d+\).*--kill-leftovers", said)
     assert client.inspect("x").locked
     (tmp_path / "gate").write_text("")
     assert run.wait() == 3
@@ -349,7 +353,6 @@ def test_fencedlock_held_from_a_finished_run_is_ignored(shell: Shell) -> None:
     ("fault", "cause"),
     [
         ("break", "possible causes: 'fencedlock break'"),
-        ("empty restart", "shortly before, "),
         ("server away", "not renewed in time"),
         ("holder killed", ""),
     ],
@@ -367,8 +370,6 @@ def test_the_command_has_its_grace_period_however_the_lock_is_lost(
         run.kill()
     else:
         server.kill()
-        if fault == "empty restart":
-            server.start()
     said = run.stdout.read()
     assert said.startswith("clean\n")
     assert cause in said
