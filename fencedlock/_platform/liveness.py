@@ -81,7 +81,7 @@ class Neighbour(NamedTuple):
             raise_if_handlers(error)
             return False
 
-    def has_pid(self) -> bool:
+    def _has_pid(self) -> bool:
         """Return True if any process has this PID, even a different process or a zombie."""
         try:
             os.kill(self.pid, 0)  # /proc may hide the processes of other users.
@@ -91,7 +91,7 @@ class Neighbour(NamedTuple):
         return True
 
     def _exists(self) -> bool:
-        if not self.has_pid():
+        if not self._has_pid():
             return False
         status = process_status(self.pid)
         is_zombie = status.state == b"Z" and status.threads <= 1

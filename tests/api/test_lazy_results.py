@@ -93,6 +93,7 @@ COMPLETE: dict[str, Callable[[], Any]] = {
     "reversed list": lambda: reversed([1]),
     "tuple": lambda: ([1], 200),
     "future": Future,
+    "fetched page": type("Page", (ModelStream,), {"__iter__": lambda self: iter([1])}),
     "client": type("StreamingClient", (ExitStack,), {}),
     "flask text": lambda: flask_response("text"),
     "flask list": lambda: flask_response(iter(["text"])),
