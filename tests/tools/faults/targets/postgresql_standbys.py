@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -345,8 +345,18 @@ class PooledAsynchronousTarget(AsynchronousTarget):
         for folder, member in zip(folders, self.members, strict=True):
             folder.mkdir()
             self.poolers = [*self.poolers, PgBouncerServer(folder, member).start()]
+        self._supervision = ExitStack()
+        self._supervision.enter_context(_repeating(self._restart_crashed))
+
+    def _restart_crashed(self) -> None:
+        """PgBouncer 1.18 can die with "bad client state" when its server crashes."""
+        for pooler in self.poolers:
+            if pooler.process.poll() is not None:
+                pooler.start_pooler()
 
     def stop(self) -> None:
+        if self.poolers:
+            self._supervision.close()
         for pooler in self.poolers:
             pooler.kill_pooler()
         super().stop()
