@@ -34,7 +34,6 @@ class _Lock:
 class NoPasswordBackend(Backend):
     """Lets any kind of lock be created, and refuses every request."""
 
-    causes_of_loss: tuple[str, ...] = ()
     request_timeout_seconds: float = 1.0
     lock_delay_seconds: float = 0.0
     max_lease_seconds: float = math.inf

@@ -49,6 +49,7 @@ def limited(
     ttl: float | timedelta | None = None,
     max_hold: float | timedelta | None = None,
     raise_on_release_error: bool = True,
+    label: str | None = None,
 ) -> Any:
     """Decorate a function so that at most ``value`` calls run at a time, across all hosts.
 
@@ -79,6 +80,8 @@ def limited(
         raise_on_release_error: If False, a call that has lost its lease logs the loss and returns
             its result. Use this only if a :term:`fence` checks every write. A generator still
             raises :class:`LockLostError` at the request for its next item. Defaults to True.
+        label: A text that tells operators what a call is for. It is a template, like ``name``.
+            Defaults to the name of the function. See :ref:`labels`.
 
     Returns:
         A decorator for a function, a method or a generator function, with or without ``async``.
@@ -114,14 +117,14 @@ def limited(
         "raise_on_release_error": checked_flag("raise_on_release_error", raise_on_release_error),
     }
 
-    def make(name: str, shape: Shape) -> Any:
+    def make(name: str, label: str, shape: Shape) -> Any:
         cls = import_module("fencedlock.asyncio").Semaphore if shape.is_async else Semaphore
-        permit = cls(name, value, **settings).permit()
+        permit = cls(name, value, label=label, **settings).permit()
         is_nested_call = not shape.is_generator and handle_of(permit).outer_hold() is not None
         return _SharedPermit() if is_nested_call else permit
 
     require_feature(client, Feature.SHARED_LOCKS, "semaphores", name)
-    return locking_decorator(name, make, busy, timeout)
+    return locking_decorator(name, label, make, busy, timeout)
 
 
 class _SharedPermit(nullcontext[None]):

@@ -94,8 +94,8 @@ def _with_local_facts(state: ClientState, info: LockInfo) -> LockInfo:
     """Add the holder to which the lock was passed on, and the waiters in the backlog."""
     for hold in _own_holds(state, info.name):
         if hold.claim_id == info.acquisition_id and hold.token != hold.server_token:
-            holder = hold.owner.holder
-            info = replace(info, holder=holder, token_number=hold.token, issued=hold.token)
+            info = replace(info, holder=hold.claim.holder, label=None)
+            info = replace(info, token_number=hold.token, issued=hold.token)
     backlog = state.queues.backlog_of(info.name)
-    waiters = [Waiter(claim.id, claim.owner.holder, claim.waiter_ttl_seconds) for claim in backlog]
+    waiters = [Waiter(claim.id, claim.holder, claim.waiter_ttl_seconds) for claim in backlog]
     return replace(info, waiters=(*info.waiters, *waiters)) if waiters else info

@@ -25,7 +25,7 @@ from fencedlock.errors import AcquireTimeoutError, WouldDeadlockError
 from fencedlock.testing._guards import Guards
 from fencedlock.testing._held import Held, NotHeld
 from fencedlock.testing._loans import Loan, borrow
-from fencedlock.testing._locks import OUTAGE_SECONDS
+from fencedlock.testing._locks import OUTAGE_SECONDS, label_of
 from fencedlock.testing._needs import (
     MARK_ERRORS,
     Need,
@@ -149,7 +149,7 @@ class Resources:
             return self._held[need.key]
         if need.pool is None:
             lock = self._worker.hold(
-                need.name, need.permit_request, need.timeout, item.nodeid[:200]
+                need.name, need.permit_request, need.timeout, label=label_of(item)
             )
             held = Held(need, lock)
         else:
@@ -169,7 +169,7 @@ class Resources:
 
     def _borrow(self, need: Need, item: pytest.Item) -> Loan:
         worker = self._worker
-        permit = worker.new_lock(need.name, need.permit_request)
+        permit = worker.new_lock(need.name, need.permit_request, label_of(item))
         assert isinstance(permit, Permit)
         try:
             return borrow(worker.client, need, permit, item)

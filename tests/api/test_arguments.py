@@ -59,7 +59,9 @@ def test_type_errors_of_client_factory_methods_name_the_class(name: str) -> None
 def test_the_signature_lists_every_argument(cls: Any) -> None:
     parameters = inspect.signature(cls).parameters
     common = {"name", "client", "ttl", "max_hold", "on_lost", "raise_on_release_error"}
-    assert parameters.keys() - {"value", "candidate"} == common
+    assert parameters.keys() - {"value"} == common | {
+        "candidate" if "Election" in cls.__name__ else "label"
+    }
 
 
 @every_class

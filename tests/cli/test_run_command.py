@@ -352,7 +352,7 @@ def test_fencedlock_held_from_a_finished_run_is_ignored(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
-        ("break", "possible causes: 'fencedlock break'"),
+        ("break", "was lost"),
         ("server away", "not renewed in time"),
         ("holder killed", ""),
     ],
@@ -442,3 +442,20 @@ def test_at_least_warns_if_every_host_would_wait(options: str, warns: bool, shel
     run = shell(f"{RUN} x --at-least 5m {options} -- true 2>&1")
     assert ("every host runs the command in turn" in run.stdout.read()) == warns
     assert run.wait() == 0
+
+
+@pytest.mark.parametrize(("option", "label"), [("", "sh"), ("--label 'für Zoë'", "für Zoë")])
+def test_the_default_label_has_no_arguments(option, label, shell, client):
+    run = shell(f"{RUN} x {option} -- /bin/sh -c 'echo started; sleep 600' S3cret")
+    run.stdout.readline()
+    info = client.inspect("x")
+    assert info.label == label
+    assert "S3cret" not in repr(info)
+
+
+@pytest.mark.slow
+def test_at_least_says_if_its_release_was_not_confirmed(shell, server):
+    run = shell(f"{RUN} x --at-least 1h -n -- kill -STOP {server.process.pid} 2>&1")
+    assert "another host may run the command before --at-least" in run.stdout.read()
+    server.thaw()
+    assert shell(f"{RUN} y --at-least 1h -n -- true 2>&1").stdout.read() == ""

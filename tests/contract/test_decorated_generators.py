@@ -66,7 +66,7 @@ def test_a_generator_holds_from_its_first_item_to_the_end_of_its_cleanup(
     gc.collect(0)  # with the wrapper in an older generation, the collector finalizes it last
     token = in_new_thread(next, stream)
     assert in_new_thread(next, stream) == token
-    assert str(client.inspect(name).holder).endswith(" generator tokens")
+    assert client.inspect(name).label == "tokens"
     if ending == "exhausted":
         assert in_new_thread(list, stream) == []
     elif ending == "closed":
@@ -179,7 +179,7 @@ def test_the_consumer_does_not_share_the_hold(alone: Decorator, name: str) -> No
 
     with contextlib.closing(alone()(numbers)()) as stream:
         next(stream)
-        with pytest.raises(fencedlock.AcquireTimeoutError, match="generator numbers"):
+        with pytest.raises(fencedlock.AcquireTimeoutError, match="label 'numbers'"):
             next(alone()(numbers)())
         assert list(alone(busy="skip")(numbers)()) == []
         assert alone(busy="skip")(lambda: "ran")() is None

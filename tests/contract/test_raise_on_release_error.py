@@ -40,7 +40,7 @@ each_kind = pytest.mark.parametrize("kind", KINDS)
 
 
 def expecting(raises: bool) -> AbstractContextManager[object]:
-    return pytest.raises(LockLostError, match="raise_on_release_error") if raises else nullcontext()
+    return pytest.raises(LockLostError, match="was lost") if raises else nullcontext()
 
 
 @on_one_server

@@ -14,7 +14,7 @@ from tests.fencing.stores import STORES, Store
 from tests.fencing.writers import IN_PROCESS, OTHERS, each_fence, open_fence
 from tests.support.fixture_types import Connect, ServerOf
 
-ADVICE = "checked the token and then committed are valid.*raise_on_release_error=False"
+ADVICE = "do not repeat the committed"
 
 
 @pytest.fixture

@@ -99,3 +99,34 @@ def test_an_anyio_that_does_not_wait_for_its_thread_is_refused(version, monkeypa
 def test_a_later_anyio_is_accepted(version, monkeypatch):
     monkeypatch.setattr(integration, "version", lambda _: version)
     assert fenced("orders").scope == "function"
+
+
+@pytest.mark.parametrize(("given", "shown"), [(None, "/orders/{number}"), ("paying", "paying")])
+def test_the_default_label_is_the_pattern_of_the_route(given, shown, client):
+    router = fastapi.APIRouter(dependencies=[fenced("route", client=client, label=given)])
+    router.get("/{number}")(lambda number: client.inspect("route").label)
+    app = fastapi.FastAPI()
+    app.include_router(router, prefix="/orders")
+
+    async def get():
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as http:
+            return (await http.get("http://shop/orders/7")).json()
+
+    assert asyncio.run(get()) == shown
+
+
+def test_the_reason_for_503_is_logged_once_for_each_outage(new_server, connect, caplog):
+    server = new_server()
+    lock = fenced("x", client=connect(server.url), timeout=0)
+
+    def is_served():
+        return asyncio.run(post(lambda token=lock: "served")) == "served"
+
+    for outages in (1, 2):
+        eventually(is_served)
+        server.kill()
+        assert [is_served(), is_served()] == [False, False]
+        reasons = [text for text in caplog.messages if "responds with 503" in text]
+        assert len(reasons) == outages
+        assert str(server.port) in reasons[-1]
+        server.start()

@@ -47,10 +47,10 @@ class Suite:
         environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         main = "import signal, pytest; signal.signal(2, signal.default_int_handler); pytest.main()"
         plugins = ["-pfencedlock", *["-pxdist"] * ("-n" in options)]
-        url = f"--fencedlock-url={self.url}"  # an option may override it
+        url = [f"--fencedlock-url={self.url}"] if self.url else []  # an option may override it
         self.runs.append(
             subprocess.Popen(
-                [*before, sys.executable, "-c", main, *plugins, url, *options.split()],
+                [*before, sys.executable, "-c", main, *plugins, *url, *options.split()],
                 cwd=self.folder,
                 env=environment,
                 stdout=subprocess.PIPE,

@@ -640,18 +640,43 @@ WITH_CLIENT = "def test_it(fencedlock_client): pass"
 @pytest.mark.parametrize(
     ("options", "code", "is_ignored"),
     [
-        ("--fencedlock-url=memory://", WITH_CLIENT, True),
+        ("", WITH_CLIENT, True),
+        ("--fencedlock-url=memory://", WITH_CLIENT, False),
+        ("--fencedlock-url=embedded://", WITH_CLIENT, False),
         pytest.param("-n1", MARKED, True, marks=pytest.mark.slow),
-        ("--fencedlock-url=memory://S3cret", WITH_CLIENT, False),
         ("", "def test_it(): pass", False),
     ],
-    ids=["client", "xdist", "same", "unused"],
+    ids=["client", "chosen", "default chosen", "xdist", "unused"],
 )
 def test_the_plugin_reports_an_ignored_fencedlock_url_variable(
     options: str, code: str, is_ignored: bool, suite: Suite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FENCEDLOCK_URL", "memory://S3cret")
+    suite.url = ""
     said = suite.run(f"-q -Werror {options}", code)
     assert "1 passed" in said
     assert said.count("ignored FENCEDLOCK_URL") == is_ignored
     assert "S3cret" not in said
+
+
+@pytest.mark.slow
+def test_a_marked_test_says_for_whom_it_waits(suite, capfd):
+    suite.write("""
+        @pytest.mark.fencedlock("db")
+        def test_first():
+            note("holding")
+            time.sleep(600)
+
+        @pytest.mark.fencedlock("db")
+        def test_second(): pass
+    """)
+    suite.start("-k first")
+    eventually(suite.notes)
+    suite.start("-k second")
+    said = eventually(lambda: capfd.readouterr().err)
+    assert "test_second is waiting for 'db', held by pid" in said
+    assert "label 'test_it.py::test_first'" in said
+    command = said.partition("To inspect: ")[2].replace(
+        " fencedlock", f" {sys.executable} -m fencedlock"
+    )
+    assert "label: test_it.py::test_first" in subprocess.getoutput(command)

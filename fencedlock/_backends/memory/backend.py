@@ -28,7 +28,6 @@ class MemoryBackend(Backend):
             {Feature.SHARED_LOCKS, Feature.DETACH, Feature.KEEP, Feature.LOCK_DELAY}
         ),
     )
-    causes_of_loss: tuple[str, ...] = ("force_release()",)
 
     def __init__(self, store_name: str, settings: BackendSettings, *, per_worker: bool) -> None:
         self.request_timeout_seconds: float = settings.socket_timeout_seconds

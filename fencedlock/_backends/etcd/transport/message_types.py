@@ -73,6 +73,7 @@ class TimeToLiveResponse(Protocol):
     """The remaining seconds of a lease, and the keys that are tied to the lease."""
 
     TTL: int
+    grantedTTL: int  # noqa: N815 - etcd's name
     keys: list[bytes]
 
 

@@ -94,7 +94,9 @@ class Vote:
     def _anew(self, claim: Claim, lock: BoundLock) -> Claim:
         """Return a claim with the same settings and a new id."""
         claim_id = str(next(_serials)).join(self._id_parts)
-        return Claim(claim_id, lock, claim.owner, claim.lease_seconds, claim.fair, claim.blocking)
+        own = Claim(claim_id, lock, claim.owner, claim.lease_seconds, claim.fair, claim.blocking)
+        own.label = claim.label
+        return own
 
     def is_won(self, now: float) -> bool:
         """Return True while this claim has a valid grant from the server."""

@@ -1,0 +1,24 @@
+"""The label of a hold, which is stored as the last word of its holder's text.
+
+Earlier builds take that word for a part of the holder, so a label needs no new format.
+"""
+
+from urllib.parse import quote, unquote
+
+MAX_LABEL = 100
+"""A label is cut to this many characters, because it must never fail a job."""
+
+_MARK = " #"
+"""The other words of a holder are percent-encoded too, so none of them begins like this."""
+
+
+def stored_label(label: object) -> str:
+    """Return the ASCII suffix for the holder's text. It is empty if there is no label."""
+    text = "" if label is None else str(label)[:MAX_LABEL]
+    return text and _MARK + quote(text, safe="/:[]{}=,@", errors="backslashreplace")
+
+
+def split_label(holder: str) -> tuple[str, str | None]:
+    """Return a stored holder without its label, and the label."""
+    rest, mark, label = holder.partition(_MARK)
+    return rest, unquote(label) if mark else None
