@@ -8,7 +8,7 @@ copy of the request has done the work. That copy may have come through another c
 from enum import Enum, auto
 
 from fencedlock._backends.redis.durability.replicas import Replicas
-from fencedlock._backends.redis.durability.runs import GRANTS, WITHHELD, Run
+from fencedlock._backends.redis.durability.runs import GRANTS, WITHHELD, RedisRun
 from fencedlock._backends.redis.transport.connections import MIN_WAIT_SECONDS
 from fencedlock._backends.redis.transport.wire import LineReply, Wire
 from fencedlock._platform.clock import now_seconds
@@ -67,7 +67,7 @@ class Promise(Enum):
 def _ask_confirmed(
     wire: Wire, packed: bytes, count: int, promise: Promise, timeout_seconds: float
 ) -> tuple[list[LineReply], bool]:
-    run: Run = wire.run
+    run: RedisRun = wire.run
     replicas = run.replicas
     if not (replicas.needed and _must_wait(promise, replicas, timeout_seconds)):
         lines = wire.ask_lines(packed, count)
@@ -108,7 +108,7 @@ def _failed(lines: list[LineReply], error: Exception) -> list[LineReply]:
     return [error if _is_promise(line) else line for line in lines]
 
 
-def _screened(run: Run, lines: list[LineReply], *, is_confirmed: bool) -> list[LineReply]:
+def _screened(run: RedisRun, lines: list[LineReply], *, is_confirmed: bool) -> list[LineReply]:
     if not is_confirmed:
         lines = [_marked(line) for line in lines]
     return [run.screen(line, is_confirmed=is_confirmed) for line in lines]

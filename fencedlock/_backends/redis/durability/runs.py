@@ -17,7 +17,7 @@ The claim stays the owner on the server, so its rivals wait, and a poll gets the
 """
 
 
-class Run:
+class RedisRun:
     """The conditions under which a grant of this run counts.
 
     Each connection refers to the run that it leads to. During a failover, a client has connections
