@@ -40,6 +40,8 @@ def test_tenant_and_global_limits_hold_without_starving_quiet_tenants(
             for tenant in ["busy"] * 8 + ["quiet", "third", "third", "late"]:
                 calls.append(pool.submit(recipe["export"], tenant, partial(write_file, tenant)))
                 settle(len(calls))
+                if tenant in ("quiet", "third"):  # On etcd, an admitted call is briefly a waiter.
+                    eventually(lambda: len(started) == len(calls) - 6)
             eventually(lambda: len(started) >= 5)
             assert sorted(started) == ["busy", "busy", "quiet", "third", "third"]
             assert len(client.inspect("exports/all").waiters) == 1  # the late tenant is next
