@@ -22,7 +22,7 @@ class Floors:
 
     Tokens usually follow the server's clock, so a single number is enough, and no memory is needed
     per lock. But :meth:`Client.raise_floor` can *lift* the tokens of one lock ahead of that clock,
-    and this must not affect the other locks.
+    and this must not affect the other locks. A lift within :data:`SLACK_US` does, harmlessly.
 
     The floor of a lifted lock is stored as an offset from the local clock, so that it keeps rising.
     With a fixed number, the tokens of other clients would pass the floor, and a server that forgot

@@ -3,6 +3,7 @@
 Earlier builds take that word for a part of the holder, so a label needs no new format.
 """
 
+from functools import lru_cache
 from urllib.parse import quote, unquote
 
 MAX_LABEL = 100
@@ -15,7 +16,12 @@ _MARK = " #"
 def stored_label(label: object) -> str:
     """Return the ASCII suffix for the holder's text. It is empty if there is no label."""
     text = "" if label is None else str(label)[:MAX_LABEL]
-    return text and _MARK + quote(text, safe="/:[]{}=,@", errors="backslashreplace")
+    return text and _suffix(text)
+
+
+@lru_cache(256)  # Most labels are constants, and quoting costs 3 % of a free lock.
+def _suffix(text: str) -> str:
+    return _MARK + quote(text, safe="/:[]{}=,@", errors="backslashreplace")
 
 
 def split_label(holder: str) -> tuple[str, str | None]:

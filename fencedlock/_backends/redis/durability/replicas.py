@@ -92,7 +92,10 @@ class Replicas:
         if online < self.needed:
             self.needed = online
             self._stop_waiting()
-            text = "a replica of the lock server at %s has left or is silent: going on with %d"
+            text = (
+                "a replica of the lock server at %s has left or is silent: going on with %d "
+                "replicas"
+            )
             logger.warning(text, self._where, online)
 
     def error_for(self, confirmed: int, asked_at: float) -> BackendUnavailableError:
