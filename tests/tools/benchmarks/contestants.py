@@ -9,6 +9,7 @@ import psycopg
 import redis
 
 import fencedlock
+from tests.tools.benchmarks import postgresql_peers
 from tests.tools.benchmarks.lock_service import LockService
 
 LEASE_SECONDS = 30
@@ -94,6 +95,16 @@ def advisory_lock(servers: Addresses) -> Lock:
     )
 
 
+def advisory_lock_with_counter(servers: Addresses) -> Lock:
+    connection = postgresql_peers.connect(servers.postgresql_url)
+    return Lock(*postgresql_peers.with_counter(connection, "x"))
+
+
+def lease_table(servers: Addresses) -> Lock:
+    connection = postgresql_peers.connect(servers.postgresql_url)
+    return Lock(*postgresql_peers.with_lease_table(connection, "x"))
+
+
 def _ours(url: str, name: str, kind: str = "RLock") -> Lock:
     lock = getattr(fencedlock, kind)(name, client=fencedlock.connect(url, ttl=LEASE_SECONDS))
     return Lock(lock.acquire, lock.release)
@@ -116,4 +127,6 @@ CONTESTANTS: dict[str, Callable[[Addresses], Lock]] = {
     "PostgreSQL: fencedlock RLock": ours_on_postgresql,
     "PostgreSQL: fencedlock, durable=false": ours_without_durability,
     "PostgreSQL: pg_advisory_lock": advisory_lock,
+    "PostgreSQL: pg_advisory_lock and a counter": advisory_lock_with_counter,
+    "PostgreSQL: a plain lease table": lease_table,
 }

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.servers import ServerProcess
-from tests.tools.benchmarks import handoff
+from tests.tools.benchmarks import handoff, link
+from tests.tools.benchmarks.busy_service import COMMIT_US, TRIP_SECONDS
 from tests.tools.benchmarks.contestants import CONTESTANTS, Addresses
 from tests.tools.benchmarks.cpu import on_one_cpu
 from tests.tools.benchmarks.peers import installed
@@ -43,23 +44,31 @@ class Servers(NamedTuple):
 
 
 @contextmanager
-def new_servers() -> Iterator[Servers]:
+def new_servers(*, is_distant: bool = False) -> Iterator[Servers]:
+    """Start the servers. Distant ones have the latency and the disk of ``busy_service.py``."""
+    disk = {"commit_delay": str(COMMIT_US), "commit_siblings": "0"} if is_distant else {}
     with ExitStack() as stack:
         redis, *quorum = (stack.enter_context(new_server("redis")) for _ in range(4))
         etcd = stack.enter_context(new_server("etcd"))
-        database = stack.enter_context(new_postgresql(with_pooler=False))
-        addresses = Addresses(redis.port, [each.port for each in quorum], etcd.url, database.url)
-        yield Servers([redis, *quorum, etcd, database], addresses)
+        database = stack.enter_context(new_postgresql(with_pooler=False, **disk))
+        servers = [redis, *quorum, etcd, database]
+        ports = [each.port for each in servers]
+        if is_distant:
+            ports = stack.enter_context(link.delayed(ports, TRIP_SECONDS))
+        redis_port, *quorum_ports, etcd_port, database_port = ports
+        etcd_url = etcd.url.replace(f":{etcd.port}", f":{etcd_port}")
+        database_url = database.url.replace(f":{database.port}", f":{database_port}")
+        yield Servers(servers, Addresses(redis_port, quorum_ports, etcd_url, database_url))
 
 
 def labels() -> list[str]:
     return installed(CONTESTANTS)
 
 
-def free_microseconds(compared: list[str], rounds: int) -> Column:
+def free_microseconds(compared: list[str], rounds: int, *, is_distant: bool) -> Column:
     """Time the free locks in alternating blocks, with the servers and the clients on one CPU."""
     times: Column = defaultdict(list)
-    with new_servers() as servers, on_one_cpu(*servers.processes):
+    with new_servers(is_distant=is_distant) as servers, on_one_cpu(*servers.processes):
         locks = {label: CONTESTANTS[label](servers.addresses) for label in compared}
         for block in range((rounds + 1) * BLOCKS):
             # The order decides whose caches are cold, so it is random.
@@ -76,7 +85,8 @@ def free_microseconds(compared: list[str], rounds: int) -> Column:
 
 def measure(rounds: int, seconds: float) -> Table:
     compared = labels()
-    free = free_microseconds(compared, rounds)
+    near = free_microseconds(compared, rounds, is_distant=False)
+    distant = free_microseconds(compared, 1, is_distant=True)  # The latency hardly varies.
     rates: dict[int, Column] = {processes: defaultdict(list) for processes in PROCESSES}
     waits_ms: Column = defaultdict(list)
     for processes in PROCESSES * rounds:
@@ -88,7 +98,8 @@ def measure(rounds: int, seconds: float) -> Table:
                 if processes == TYPICAL_PROCESSES:
                     waits_ms[label].append(1000 * run.longest_wait)
     columns = {
-        "Free lock, µs": free,
+        "Free lock, µs": near,
+        "Free lock, 1 ms away, µs": distant,
         **{f"Per second, {processes} processes": rates[processes] for processes in PROCESSES},
         f"Longest wait, {TYPICAL_PROCESSES} processes, ms": waits_ms,
     }

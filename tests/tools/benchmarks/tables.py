@@ -1,14 +1,10 @@
 """Tables, which are printed as Markdown and stored as CSV."""
 
 import csv
-import re
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-
-_RANGE = re.compile(r" \([\d.]+-[\d.]+\)$")
-"""The end of a cell that :func:`ratio` has returned."""
 
 
 @dataclass
@@ -41,11 +37,10 @@ class Table:
         print(flush=True)
 
     def save(self, folder: Path) -> None:
-        """Write the table for the documentation, which shows ratios without their ranges."""
+        """Write the table for the documentation."""
         headings = [heading[0].upper() + heading[1:] for heading in self.headings]
-        rows = [[_RANGE.sub("", cell) for cell in row] for row in self.rows]
         with (folder / f"{self.name}.csv").open("w", encoding="utf-8", newline="") as file:
-            csv.writer(file, lineterminator="\n").writerows([headings, *rows])
+            csv.writer(file, lineterminator="\n").writerows([headings, *self.rows])
 
 
 def ratio(values: Sequence[float], base: Sequence[float]) -> str:

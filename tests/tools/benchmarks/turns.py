@@ -30,6 +30,7 @@ ROWS = {
     "new-thread": "the same outside the main thread",
     "exclusive": "@exclusive, a new name each time",
     "reused": "a free lock that is reused",
+    "label": "a new lock object with a label, where the checkout has labels",
     "reused-task": "the same in a task",
 }
 IDLE_ROWS = {

@@ -115,6 +115,11 @@ def new_in_task(make: Callable[[str], AbstractAsyncContextManager[object]]) -> W
     return lambda end: loop.run_until_complete(work(end))
 
 
+def labelled() -> Workload:
+    options = {"label": "refund for ticket 977"} if hasattr(fencedlock.Holder, "label") else {}
+    return new(partial(fencedlock.RLock, **options))
+
+
 def new_in_thread() -> Workload:
     pool = ThreadPoolExecutor(1)
     work = new(fencedlock.RLock)
@@ -192,6 +197,7 @@ WORKLOADS: dict[str, Callable[[], Workload]] = {
     "reused-task": partial(tasks, 1),
     "nested": nested,
     "new": partial(new, fencedlock.RLock),
+    "label": labelled,
     "new-thread": new_in_thread,
     "new-task": partial(new_in_task, fencedlock.asyncio.RLock),
     "redis-py": redis_py,
