@@ -3,6 +3,7 @@
 import asyncio
 import re
 import threading
+from contextvars import Context
 from types import SimpleNamespace
 from typing import Any
 
@@ -39,7 +40,7 @@ class TestRequires:
                 except fencedlock.NotOwnedError as error:
                     seen.append(error)
 
-            thread = threading.Thread(target=elsewhere)
+            thread = threading.Thread(target=elsewhere, context=Context())
             thread.start()
             thread.join()
             assert len(seen) == 1
