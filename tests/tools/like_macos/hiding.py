@@ -98,6 +98,7 @@ def _hide_names() -> None:
             delattr(module, name)
             if name in getattr(module, "__all__", ()):
                 module.__all__.remove(name)
+    os.process_cpu_count = os.cpu_count  # as on any system without sched_getaffinity
 
 
 def _hide_folders() -> None:
