@@ -205,7 +205,7 @@ def switch_over(run: Run, rng: random.Random) -> None:
     chain = _chain(run)
     chain.catch_up()
     chain.primary.shut_down()
-    chain.promote_standby()
+    chain.promote_standby(pauses=False)  # The manual says to end the pause.
     chain.rebuild_old_primary()
     chain.catch_up()
 
