@@ -15,7 +15,7 @@ from typing import Any, Self
 
 import redis
 
-from fencedlock._backends.redis.scripts import Script, scripts_of
+from fencedlock._backends.redis.scripts import Script, Scripts, scripts_of
 from tests.tools.simulation.comparison import Comparison
 from tests.tools.simulation.redis_comparison import STEPS, awaited_in, equal, lock_of
 from tests.tools.simulation.redis_store import COMMANDS, RedisStore
@@ -52,11 +52,12 @@ class Replay(Comparison):
         self._now_us = 0
         self._published: set[str] = set()
         self._store = RedisStore(lambda: self._now_us, lambda _to, _what: 0, lambda _channel: 0)
-        self._scripts = {
-            hashlib.sha1(script.text.encode(), usedforsecurity=False).hexdigest(): name
-            for name, script in vars(scripts_of()).items()
-            if type(script) is Script
-        }
+        # A new client pins its locks if faults have hidden INFO from it.
+        plain, pinning = scripts_of(), scripts_of(pins=True)
+        ordinary = _names_by_sha(plain) | _names_by_sha(pinning)
+        reclaiming = _names_by_sha(plain.reclaiming) | _names_by_sha(pinning.reclaiming)
+        self._scripts = ordinary | reclaiming
+        self._reclaiming = reclaiming.keys() - ordinary.keys()
         self._call: list[str] = []
         """The call of a script whose commands are being read."""
         self._done: list[list[str]] = []
@@ -112,7 +113,8 @@ class Replay(Comparison):
             self._store.data[key] = {
                 name: value if kind == "hash" else float(value) for name, value in pairs
             }
-            self._store.expires_ms[key] = at_us // 1000 + ttl_ms
+            if ttl_ms >= 0:
+                self._store.expires_ms[key] = at_us // 1000 + ttl_ms
 
     def _take(self, at_us: int, who: str, arguments: list[str]) -> None:
         name = arguments[0].upper()
@@ -137,6 +139,9 @@ class Replay(Comparison):
         sha = text if call[0].upper() == "EVALSHA" else _sha(text)
         name, count = self._scripts.get(sha, ""), int(call[2])
         keys, rest = call[3 : 3 + count], call[3 + count :]
+        if sha in self._reclaiming:
+            rest.pop()  # The last argument describes the hold.
+            done = self._restore_hold(done)
         listeners = {
             command[1].rpartition(":")[2]
             for command in done
@@ -173,10 +178,23 @@ class Replay(Comparison):
             f"turns it into {expected}",
         )
 
+    def _restore_hold(self, done: list[list[str]]) -> list[list[str]]:
+        """Carry out a reclaim, which has a model of its own. Return the commands that follow it."""
+        for index, command in enumerate(done):
+            if command[0] == "HSET" and "restored" in command:
+                end = index + 2  # PEXPIRE follows.
+                self._carry_out(done[:end])
+                return done[end:]
+        return done
+
     def _carry_out(self, commands: list[list[str]]) -> None:
         for name, *arguments in commands:
             if name in COMMANDS and name not in _READS:
                 self._store.command(name, *arguments)
+
+
+def _names_by_sha(scripts: Scripts) -> dict[str, str]:
+    return {_sha(each.text): name for name, each in vars(scripts).items() if type(each) is Script}
 
 
 def _sha(text: str) -> str:
