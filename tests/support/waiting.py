@@ -13,7 +13,7 @@ from typing import Any
 
 import fencedlock
 from fencedlock._platform.threads import Worker
-from tests.support.contenders import Contender
+lazy from tests.support.contenders import Contender  # eventlet removes what it imports.
 
 
 def eventually(condition: Callable[[], Any], timeout: float = 60) -> Any:
