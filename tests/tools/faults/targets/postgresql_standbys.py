@@ -349,9 +349,10 @@ class PooledAsynchronousTarget(AsynchronousTarget):
         self._supervision.enter_context(_repeating(self._restart_crashed))
 
     def _restart_crashed(self) -> None:
-        """PgBouncer 1.18 can die with "bad client state" when its server crashes."""
+        """PgBouncer 1.18 can die with "bad client state" while it forwards a cancel request."""
         for pooler in self.poolers:
             if pooler.process.poll() is not None:
+                pooler.kill_pooler()
                 pooler.start_pooler()
 
     def stop(self) -> None:
