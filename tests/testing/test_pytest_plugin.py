@@ -521,7 +521,7 @@ def test_a_timeout_names_the_holding_test_and_misuse_is_reported(suite: Suite) -
     eventually(suite.notes)
     said = suite.start("-k test_w").communicate()[0]
     assert "waiting for lock 'db': held by pid " in said
-    assert "label 'test_it.py::test_holder'" in said
+    assert "(label 'test_it.py::test_holder') since " in said
     assert "'engine' is parametrized" in said
     assert "fencedlock() got an unexpected keyword argument 'permit'" in said
 
