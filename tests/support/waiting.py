@@ -13,7 +13,9 @@ from typing import Any
 
 import fencedlock
 from fencedlock._platform.threads import Worker
-lazy from tests.support.contenders import Contender  # eventlet removes what it imports.
+
+# Under eventlet, this import would fail, because multiprocessing has no fork server there.
+lazy from tests.support.contenders import Contender
 
 
 def eventually(condition: Callable[[], Any], timeout: float = 60) -> Any:
