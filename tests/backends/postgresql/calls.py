@@ -20,7 +20,7 @@ class Calls:
         connection.execute(
             "CREATE TABLE clock AS SELECT fencedlock.now_v1() AS now_us;"
             "CREATE OR REPLACE FUNCTION fencedlock.now_v1() RETURNS bigint LANGUAGE sql "
-            "AS 'SELECT now_us FROM public.clock'; SET jit = off"
+            "AS 'SELECT now_us FROM public.clock'"
         )
 
     def rows(self, query: str) -> list[Any]:

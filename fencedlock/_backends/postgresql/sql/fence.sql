@@ -180,7 +180,7 @@ END $$;
 -- The detail of the error is: held <the holder's token> | free <the last token, or 0>
 CREATE OR REPLACE FUNCTION fencedlock.check_v1(
     p_key text, p_token bigint, p_checked_in bigint DEFAULT 0, p_slot integer DEFAULT NULL
-) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+) RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET jit = off AS $$
 DECLARE
     hold record;
     own_limit interval := current_setting('idle_in_transaction_session_timeout');

@@ -31,6 +31,8 @@ BEGIN
         -- A plan that was made for a tiny table stays in use when the table fills with dead rows.
         ignored := set_config('enable_seqscan', 'off', true);
         ignored := set_config('enable_bitmapscan', 'off', true);
+        -- A plan with a disabled scan looks so costly that it is compiled on every execution.
+        ignored := set_config('jit', 'off', true);
         ignored := set_config('plan_cache_mode', 'force_generic_plan', true);
     END IF;
     IF current_setting('fencedlock.riding_since', true) <> '' THEN
@@ -127,7 +129,7 @@ END $$;
 -- nothing does not wait, so this one adds a row and removes it again.
 CREATE OR REPLACE FUNCTION fencedlock.confirm_v1() RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
-SET lock_timeout = '2s' SET enable_seqscan = off AS $$
+SET lock_timeout = '2s' SET enable_seqscan = off SET jit = off AS $$
 DECLARE
     added tid;
 BEGIN
