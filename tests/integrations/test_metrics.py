@@ -165,7 +165,7 @@ def test_opentelemetry_gets_counters_and_a_span_for_a_wait(client: Client, name:
 
 @pytest.fixture
 def prometheus(tmp_path: Path) -> Iterator[Callable[..., Any]]:
-    """Starts a Prometheus with a scrape job for each client. LockWaitIsLong fires after 20 s."""
+    """Starts a Prometheus with a scrape job for each client. Waits and holds are long at 20 s."""
     from prometheus_client import CollectorRegistry, start_http_server
 
     from fencedlock.contrib.prometheus import Collector
@@ -184,7 +184,8 @@ def prometheus(tmp_path: Path) -> Iterator[Callable[..., Any]]:
                     "static_configs": [{"targets": [f"127.0.0.1:{served.server_port}"]}],
                 }
             )
-        (tmp_path / "rules").write_text((FOLDER / "alerts.yml").read_text().replace("> 60", "> 20"))
+        rules = (FOLDER / "alerts.yml").read_text()
+        (tmp_path / "rules").write_text(rules.replace("> 60", "> 20").replace("> 3600", "> 20"))
         each_second = {"scrape_interval": "1s", "evaluation_interval": "1s"}
         settings = {"global": each_second, "rule_files": ["rules"], "scrape_configs": jobs}
         (tmp_path / "settings").write_text(json.dumps(settings))
@@ -244,8 +245,10 @@ def test_alerts_fire_only_on_faults_and_dashboard_panels_have_data(
         lock as token,
     ):
         other.submit(visit, lock)
-        eventually(lambda: "LockWaitIsLong" in firing("troubled"))
+        eventually(lambda: {"LockWaitIsLong", "LockHoldIsLong"} <= firing("troubled"))
         server.freeze()
+        with pytest.raises(fencedlock.BackendUnavailableError):
+            fencedlock.Lock("y", client=troubled).acquire(timeout=0.1)
         lock.lost.wait()
         server.thaw()
         assert not firing("healthy")  # a stale token is counted by every client of the process
@@ -254,7 +257,13 @@ def test_alerts_fire_only_on_faults_and_dashboard_panels_have_data(
     eventually(
         lambda: (
             firing("troubled")
-            >= {"LockLost", "LockAbandoned", "LockRenewalsFail", "StaleTokenRefused"}
+            >= {
+                "LockLost",
+                "LockAbandoned",
+                "LockRenewalsFail",
+                "StaleTokenRefused",
+                "LockAcquisitionsFail",
+            }
         )
     )
     for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]:

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -62,6 +63,16 @@ def test_the_oldest_wait_of_several_clients_is_their_maximum(connect: Connect, n
         before = oldest_wait()
         (reported,) = values(reader, "fencedlock.oldest_wait")
         assert before <= reported <= oldest_wait()
+
+
+def test_the_oldest_hold_of_several_clients_is_their_maximum(connect):
+    clients = [connect("memory://") for _ in range(2)]
+    reader = measure(*clients)
+    began = time.monotonic()
+    with fencedlock.Lock("a", client=clients[0]), fencedlock.Lock("b", client=clients[1]):
+        eventually(lambda: values(reader, "fencedlock.oldest_hold")[0] > 0.2)
+        assert values(reader, "fencedlock.oldest_hold")[0] <= time.monotonic() - began
+    assert values(reader, "fencedlock.oldest_hold") == [0]
 
 
 PROGRAM = """
