@@ -1,5 +1,6 @@
 """A holder restores a hold that a promoted standby has missed, and an ended hold stays ended."""
 
+import copy
 from contextlib import ExitStack, closing
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 import fencedlock
 from tests.backends.postgresql.test_promotion import FOREVER, fail_over, stall
 from tests.support.actors import CONFLICTING_ROLE, Actor
+from tests.support.postgresql_servers import PgBouncerServer
 from tests.support.waiting import eventually, reaches
 
 pytestmark = pytest.mark.slow
@@ -135,3 +137,54 @@ def test_a_break_on_the_new_primary_stands(failover):
         assert renews(holder, handle)
         assert holder.client.force_release(name)
         assert not renews(holder, handle)
+
+
+@pytest.mark.parametrize("has_predecessors", [False, True])
+def test_each_of_many_permits_reads_only_a_few_rows(has_predecessors, failover):
+    count = 300
+    holder = failover.actor()
+    semaphore = holder.make("Semaphore", "x", count)
+
+    def take_permits():
+        permits = [semaphore.permit() for _ in range(count)]
+        assert all(holder.do(permit.acquire) for permit in permits)
+        return permits
+
+    earlier = take_permits() if has_predecessors else []
+    stall(failover.primary, failover.standby)
+    for permit in earlier:
+        holder.do(permit.release)
+    permits = take_permits()
+    fail_over(failover.primary, failover.standby)
+    failover.arrive(holder)
+    assert all(renews(holder, permit) for permit in permits)
+    info = holder.client.inspect("x")
+    assert {each.token_number for each in info.holders} == {each.token.value for each in permits}
+    assert failover.standby.sql("SELECT holders, permits FROM fencedlock.locks") == [(count, count)]
+    failover.standby.shut_down()  # The sessions report their statistics.
+    failover.standby.start()
+    ((rows,),) = failover.standby.sql(
+        "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_user_tables"
+        " WHERE relname IN ('holders', 'waiters')"
+    )
+    assert count < rows < 30 * count
+
+
+def test_a_long_lease_is_reclaimed_in_the_pause_behind_a_pooler(start, connect, tmp_path, caplog):
+    primary = start()
+    standby = primary.standby()
+    connect(primary.url).ping()
+    stall(primary, standby)
+    with closing(primary.proxy()) as link:
+        front = copy.copy(primary)
+        front.port = link.port
+        pooler = PgBouncerServer(tmp_path, front).start_pooler()
+        try:
+            lock = fencedlock.Lock("x", ttl=FOREVER, client=connect(pooler.url, ttl=3))
+            lock.acquire()
+            fail_over(primary, standby)
+            link.switch(standby.port)
+            eventually(lambda: "was reclaimed" in caplog.text)
+            lock.release()
+        finally:
+            pooler.kill_pooler()

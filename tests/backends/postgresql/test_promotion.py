@@ -225,8 +225,6 @@ def test_the_settings_choose_the_length_of_the_pause(start, connect):
     assert grants(connect(url, ttl=FOREVER, durable=False))
     assert grants(connect(url, ttl=FOREVER, quarantine=0))
     assert not grants(connect(url, ttl=0.1, quarantine=FOREVER))
-    with pytest.raises(fencedlock.BackendUnavailableError, match=PAUSED):
-        fencedlock.Lock("long", ttl=FOREVER, client=connect(url, ttl=0.1)).acquire(timeout=1)
 
 
 def test_a_call_of_an_earlier_client_finds_the_lock_busy(start, connect):
@@ -285,3 +283,9 @@ def test_a_role_that_may_not_see_other_sessions_pauses_for_one_lease(start, conn
     with pytest.raises(fencedlock.BackendUnavailableError, match=PAUSED):
         fencedlock.Lock("x", client=connect(url, ttl=FOREVER)).acquire(timeout=1)
     assert fencedlock.Lock("x", client=connect(url, ttl=1)).acquire(timeout=60)
+
+
+def test_a_long_lease_does_not_lengthen_the_pause(primary, connect):
+    client = connect(promoted_after_a_crash(primary, connect).url, ttl=1)
+    with fencedlock.Lock("x", ttl=FOREVER, client=client).within(60):
+        assert client.inspect("x").remaining > FOREVER / 2

@@ -32,6 +32,12 @@ class RedisRun:
         self.replicas: Replicas = replicas
         self.follows_another: bool = follows_another
         """True if this client has seen an earlier run."""
+        self.has_earlier_data: bool | None = None
+        """True if the server has data from another run. None until the first survey."""
+        self.is_continuous: bool = False
+        """True if that data is up to date, so that the server has forgotten no lock."""
+        self.ran_beside_another: bool = False
+        """True if this server was up while the client used another. That is a failover."""
         self.paused_until: float = 0.0
         """The local time by which the holders from before a restart have stopped, or 0."""
         self.fault: str = ""

@@ -13,7 +13,7 @@ local function forget_idle_shared_lock()
         return false
       end
       expired[#expired + 1] = { field = fields[at], is_writer = permits == '-1' }
-    elseif string.sub(fields[at], 1, 6) == 'slots ' then
+    elseif string.find(fields[at], '^slots ') or string.find(fields[at], '^reclaimed') then
       expired[#expired + 1] = { field = fields[at] }
     end
   end

@@ -12,6 +12,8 @@
 -- In a request to acquire, the space may be replaced by one of these (see polling.lua):
 --   ?  The caller wants to know whether it has to poll.
 --   !  The same, and the caller may not subscribe.
+-- In any other request, it is replaced by p during the pause after a restart. The queue may then be
+-- from an old snapshot, and the lock may belong to a holder that has yet to reclaim it.
 local RECONNECT_US = 1000000 -- how long a waiter that has not subscribed yet keeps its turn
 local MAX_PLACES = 10000 -- the most entries that one hand-off reads, so that loops are bounded
 local PAGE_PLACES = 128
