@@ -12,7 +12,6 @@ from fastapi.concurrency import run_in_threadpool
 
 import fencedlock
 import fencedlock.asyncio
-from fencedlock.contrib import fastapi as integration
 from fencedlock.contrib.fastapi import fenced
 from tests.contract.test_covered_code import client, run  # noqa: F401
 from tests.support.waiting import eventually, is_free
@@ -88,17 +87,10 @@ def test_background_work_waits_for_its_turn(shape, run, client, name):
         run(main())
 
 
-@pytest.mark.parametrize("version", ["3.7.1", "4.9.0", "4.16.2"])
-def test_an_anyio_that_does_not_wait_for_its_thread_is_refused(version, monkeypatch):
-    monkeypatch.setattr(integration, "version", lambda _: version)
+def test_an_anyio_that_does_not_wait_for_its_thread_is_refused(monkeypatch):
+    monkeypatch.delattr("anyio.lowlevel.EventLoopToken.try_run_sync_soon")
     with pytest.raises(fencedlock.ConfigurationError, match=r"pip install 'anyio>=4\.17'"):
         fenced("orders")
-
-
-@pytest.mark.parametrize("version", ["4.17", "4.17.0", "4.100.1.post3", "5.0.0rc1"])
-def test_a_later_anyio_is_accepted(version, monkeypatch):
-    monkeypatch.setattr(integration, "version", lambda _: version)
-    assert fenced("orders").scope == "function"
 
 
 @pytest.mark.parametrize(("given", "shown"), [(None, "/orders/{number}"), ("paying", "paying")])
