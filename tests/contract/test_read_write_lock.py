@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import fencedlock
+import fencedlock.asyncio
 from fencedlock import Client, LockLostError
 from tests.contract.contract_helpers import SHARED_LOCK_SERVER_KINDS, Queue
 from tests.support import contenders
@@ -39,6 +40,21 @@ def test_readers_enter_together_up_to_the_next_writer(
             rw.write.acquire()
     writer, one, two, last_writer, last = (each.result(60) for each in order)
     assert writer < one == two < last_writer < last
+
+
+@pytest.mark.parametrize("side", ["read", "write"])
+def test_each_side_is_locked_only_while_it_is_held(side, client, connect, backend, name):
+    other = connect(backend.url)
+
+    async def ask_as_task(rw):
+        return await rw.read.locked(), await rw.write.locked()
+
+    held = side == "read", side == "write"
+    with getattr(fencedlock.RWLock(name, client=client), side):
+        for each in (client, other):
+            rw = fencedlock.RWLock(name, client=each)
+            assert (rw.read.locked(), rw.write.locked()) == held
+            assert asyncio.run(ask_as_task(fencedlock.asyncio.RWLock(name, client=each))) == held
 
 
 def test_downgrade_goes_ahead_of_a_waiting_writer(client: Client, name: str, queued: Queue) -> None:
