@@ -5,16 +5,22 @@ import sys
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from fencedlock._base.arguments import lock_timeout
 from fencedlock._base.handle import handle_of
 from fencedlock._base.locks import BaseLock
+from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.log import logger
+from fencedlock._runtime.patient_tries import PatientTry
 from fencedlock._token import excerpt
 from fencedlock._transport.failures import has_reason
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError
 
 _CHOICES = ("wait", "skip", "retry")
+
+_first_calls: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+"""When each redelivered task has first asked for a lock. It waits for one lease in all."""
 
 
 class BusyRule:
@@ -34,10 +40,13 @@ class BusyRule:
 
     def prepare(self, lock: object) -> None:
         """Let the new lock of a call that skips wait for its server."""
-        if self._busy == "skip" and isinstance(lock, BaseLock):  # Nested @limited calls have none.
-            is_redelivered = _is_redelivered()
-            if is_redelivered or not self._has_timeout:
-                handle_of(lock).be_patient(outlasts_lease=is_redelivered)
+        if self._busy != "skip" or not isinstance(lock, BaseLock):  # A nested @limited has none.
+            return
+        if _is_redelivered():
+            died_by = _first_calls.setdefault(_celery_task().request, now_seconds())
+            handle_of(lock).be_patient(PatientTry(died_by=died_by))
+        elif not self._has_timeout:
+            handle_of(lock).be_patient(PatientTry())
 
     def skips(self, function: Callable[..., object], error: Exception) -> bool:
         """Return True if a call without the lock returns None. May raise Retry or Ignore."""
@@ -50,6 +59,12 @@ class BusyRule:
             # The holder is alive, and may be an earlier attempt. Its result must not be replaced.
             raise sys.modules["celery.exceptions"].Ignore
         return True
+
+
+def will_be_redelivered() -> bool:
+    """Return True if a Celery task is being terminated, and its broker will deliver it again."""
+    task = _celery_task()
+    return bool(task and task.acks_late and isinstance(sys.exception(), SystemExit))
 
 
 def _celery_task() -> Any:

@@ -181,3 +181,40 @@ def test_closing_the_client_ends_the_wait(call, connect, caplog):
         client.close()
         with pytest.raises(fencedlock.AcquireCancelledError):
             result.result()
+
+
+@pytest.mark.slow
+def test_a_command_in_a_pause_skips_if_a_later_name_is_held(own_server, connect, caplog):
+    server = own_server()
+    held = hold("lock", connect(server.url, ttl=FOREVER))
+    restart(server)
+    eventually(lambda: "was reclaimed" in caplog.text)
+    assert run(f"{server.url}?ttl={FOREVER}", "a", "--no-wait").returncode == 75
+    held.release()
+
+
+def test_a_job_sees_its_holder_as_soon_as_the_server_is_back(
+    own_server, connect, monkeypatch, caplog
+):
+    monkeypatch.setattr("fencedlock._runtime.acquiring.AFTER_OUTAGE_SECONDS", FOREVER)
+    server = own_server(appendonly="yes")
+    hold("lock", connect(server.url, ttl=FOREVER)).detach()
+    server.kill()
+    job = fencedlock.exclusive("x", busy="skip", client=connect(server.url, outage_timeout=FOREVER))
+    with ThreadPoolExecutor(1) as thread:
+        result = thread.submit(job(lambda: "ran"))
+        eventually(lambda: "can't connect" in caplog.text)
+        server.start()
+        assert result.result() is None
+
+
+@pytest.mark.slow
+def test_a_locked_row_counts_as_an_outage(server_of, connect, name):
+    server = server_of("postgresql")
+    client = connect(server.url, outage_timeout=1)
+    job = fencedlock.exclusive(name, busy="skip", client=client)(lambda: "ran")
+    assert job() == "ran"
+    with server.connect() as db, db.transaction():
+        db.execute("SELECT FROM fencedlock.locks FOR UPDATE")
+        with pytest.raises(fencedlock.BackendUnavailableError, match=r"blocked by|has locked"):
+            job()

@@ -289,3 +289,16 @@ def test_a_long_lease_does_not_lengthen_the_pause(primary, connect):
     client = connect(promoted_after_a_crash(primary, connect).url, ttl=1)
     with fencedlock.Lock("x", ttl=FOREVER, client=client).within(60):
         assert client.inspect("x").remaining > FOREVER / 2
+
+
+def test_an_expired_permit_with_a_long_lease_is_free_after_the_pause(start, connect):
+    primary = start()
+    standby = primary.standby()
+    holder = connect(primary.url, ttl=FOREVER)
+    assert fencedlock.Semaphore("x", 1, client=holder).permit().acquire()
+    primary.sql("UPDATE fencedlock.holders SET until_us = 1")
+    primary.sql("UPDATE fencedlock.locks SET soonest_us = 1")
+    stall(primary, standby)
+    fail_over(primary, standby)
+    job = fencedlock.limited("x", 1, busy="skip", client=connect(standby.url, ttl=1))
+    assert job(lambda: "ran")() == "ran"

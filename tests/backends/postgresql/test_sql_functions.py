@@ -39,6 +39,6 @@ def test_a_shared_lock_is_idle_only_from_the_end_of_its_checked_transaction(call
     calls.step_clock(60 * SECOND_US)
     query = (
         "SELECT holders, now_us - until_us FROM clock, "
-        "fencedlock.expire_v1((SELECT l FROM fencedlock.locks AS l), now_us)"
+        "fencedlock.expire_v1((SELECT l FROM fencedlock.locks AS l), now_us, true)"
     )
     assert calls.rows(query) == [(0, 0)]

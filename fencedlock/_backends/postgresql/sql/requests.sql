@@ -94,7 +94,7 @@ DECLARE
     reply text;
 BEGIN
     IF fencedlock.is_outdated_v1(l, r.now_us) THEN
-        l := fencedlock.expire_v1(l, r.now_us);
+        l := fencedlock.expire_v1(l, r.now_us, false);
         PERFORM fencedlock.save_v1(l) WHERE l IS DISTINCT FROM stored;
     END IF;
     reply := fencedlock.answer_v1(l, r);
