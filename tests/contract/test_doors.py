@@ -7,6 +7,7 @@ import asyncio
 import contextvars
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
@@ -174,6 +175,49 @@ def test_work_that_starts_after_a_release_out_of_order_can_be_handed_the_lock(cl
     later = contextvars.copy_context()
     with lock as token, ThreadPoolExecutor(1) as pool:
         assert pool.submit(later.run, lambda: lock.token).result() == token
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_work_is_stale_in_the_thread_that_has_acquired_the_successor(kind, client, name):
+    lock = KINDS[kind](fencedlock, name, client)
+    with lock:
+        callback = contextvars.copy_context()
+    with lock:
+        answers = callback.run(knock, lock)
+    assert answers == expected(answers, kind, "stale", None)
+
+
+def test_work_is_stale_after_it_has_released_the_hold_that_it_was_handed(client, name):
+    lock = fencedlock.Lock(name, client=client)
+    with ThreadPoolExecutor(1) as pool:
+        work = contextvars.Context()
+        work.run(lock.acquire)
+        pool.submit(work.run, lock.release).result()
+        with lock:
+            answers = pool.submit(work.run, knock, lock).result()
+    assert answers == expected(answers, "Lock", "stale", None)
+
+
+def test_work_stays_stale_after_its_own_hold_has_ended_out_of_order(client, name):
+    lock = fencedlock.Lock(name, client=client)
+    other = fencedlock.Lock(f"{name}/other", client=client)
+    with lock:
+        work = contextvars.copy_context()
+    for step in lock.acquire, other.acquire, lock.release, other.release:
+        work.run(step)
+    with lock:
+        answers = work.run(knock, lock)
+    assert answers == expected(answers, "Lock", "stale", None)
+
+
+def test_work_that_starts_after_the_wait_of_a_condition_can_be_handed_the_lock(client, name):
+    lock = fencedlock.Lock(name, client=client)
+    condition = threading.Condition(lock)
+    with condition:
+        condition.wait(0.01)
+    work = contextvars.copy_context()
+    with lock as token, ThreadPoolExecutor(1) as pool:
+        assert pool.submit(work.run, lambda: lock.token).result() == token
 
 
 def test_two_threads_can_hand_a_lock_back_and_forth(client, name):

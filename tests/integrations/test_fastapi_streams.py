@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import fastapi
 import pytest
+from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import StreamingResponse
 from fastapi.sse import EventSourceResponse
 
@@ -148,6 +149,20 @@ def test_the_endpoint_never_waits_for_itself(shape, timeout, serve, client, name
 
     serve(awaiting if shape == "async def" else blocking)
     assert outcomes == [True]
+
+
+def test_a_helper_in_a_worker_thread_does_not_wait_for_its_endpoint(serve, client, name):
+    refusals = []
+
+    async def endpoint(_token=fenced(name, client=client)):  # noqa: B008
+        lock = fencedlock.RLock(name, client=client)
+        with pytest.raises(fencedlock.WouldDeadlockError) as caught:
+            await run_in_threadpool(lock.acquire, timeout=5)
+        refusals.append(caught.value.lock)
+        yield "word"
+
+    serve(endpoint)
+    assert refusals == [name]
 
 
 def test_a_task_that_the_endpoint_starts_waits_for_its_turn(serve, client, name):
