@@ -5,7 +5,7 @@ import os
 import signal
 import sqlite3
 import tempfile
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import fencedlock
@@ -22,24 +22,15 @@ def connect(database):
     return closing(sqlite3.connect(database, timeout=30, isolation_level=None))
 
 
-@contextmanager
-def fenced_transaction(db, token):
-    """Run a transaction, or raise StaleTokenError if the token is stale."""
-    with db:  # commits, or rolls back after an exception
-        db.execute("BEGIN IMMEDIATE")
-        fence.check(db, token)
-        yield
-
-
 def issue_invoice(db, customer, render):
     with lock as token:
-        with fenced_transaction(db, token):
+        with fence.transaction(db, token):
             (last,) = db.execute("SELECT max(number) FROM invoices").fetchone()
         number = (last or 0) + 1
 
         document = render(number, customer)  # slow, so not in a transaction
 
-        with fenced_transaction(db, token):
+        with fence.transaction(db, token):
             db.execute("INSERT INTO invoices VALUES (?, ?)", (number, document))
     return number
 
@@ -61,7 +52,7 @@ def work(database, customer, render):
         while True:
             try:
                 number = issue_invoice(db, customer, render)
-            except fencedlock.StaleTokenError:
+            except fencedlock.StaleTokenError, fencedlock.LockLostError:
                 # Nothing was written, so it is safe to start again.
                 print(f"{customer}: write rejected, retrying", flush=True)
                 render = render_invoice  # do not freeze a second time

@@ -81,7 +81,7 @@ def limited(
             its result. Use this only if a :term:`fence` checks every write. A generator still
             raises :class:`LockLostError` at the request for its next item. Defaults to True.
         label: A text that tells operators what a call is for. It is a template, like ``name``.
-            Defaults to the name of the function. See :ref:`labels`.
+            Defaults to the name of the function, or of the management command. See :ref:`labels`.
 
     Returns:
         A decorator for a function, a method or a generator function, with or without ``async``.

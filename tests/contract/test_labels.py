@@ -120,6 +120,15 @@ def test_a_decorator_fills_in_its_label(decorator, args, template, label, client
     assert ship(7, user={"id": 3}) == [label]
 
 
+def test_a_management_command_is_labelled_with_its_name(client, observer, name):
+    class Command:
+        @fencedlock.exclusive(name, client=client)
+        def handle(self):
+            return observer.inspect(name).label
+
+    assert Command().handle() == "test_labels"
+
+
 def test_a_label_with_an_unknown_parameter_is_refused_before_any_call():
     with pytest.raises(fencedlock.ConfigurationError, match="can't fill in the label"):
         fencedlock.exclusive("x", label="{typo}")(lambda order: order)

@@ -7,8 +7,11 @@ from pathlib import Path
 
 import pytest
 
+import fencedlock
+from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.docs.pages import DOCS, Addresses, Section, named_block, run_page
 from tests.support.databases import DatabaseServer
+from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import LockServer
 
 pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
@@ -19,6 +22,28 @@ DESCRIBED = """
    :caption: settings.py
 
    ALLOWED_HOSTS = ["localhost"]
+   SECRET_KEY = "none"
+   STATIC_URL = "/static/"
+   INSTALLED_APPS += [
+       f"django.contrib.{app}" for app in ("admin", "auth", "contenttypes", "sessions", "messages")
+   ]
+   MIDDLEWARE += [
+       "django.contrib.sessions.middleware.SessionMiddleware",
+       "django.contrib.auth.middleware.AuthenticationMiddleware",
+       "django.contrib.messages.middleware.MessageMiddleware",
+   ]
+   PROCESSORS = [
+       "django.template.context_processors.request",
+       "django.contrib.auth.context_processors.auth",
+       "django.contrib.messages.context_processors.messages",
+   ]
+   TEMPLATES = [
+       {
+           "BACKEND": "django.template.backends.django.DjangoTemplates",
+           "APP_DIRS": True,
+           "OPTIONS": {"context_processors": PROCESSORS},
+       }
+   ]
    CACHES = {
        "default": {
            "BACKEND": "fencedlock.contrib.django.RedisCache",
@@ -73,8 +98,57 @@ DESCRIBED = """
 
    with cache.lock("import", timeout=30) as lock:
        print(lock.fencing_token)
+
+   call_command("remind")
+   assert Order.objects.get().note == "Please pay"
+
+   from html.parser import HTMLParser
+
+   from django.contrib import admin
+   from django.contrib.auth.models import User
+   from django.urls import clear_url_caches, path
+   from fencedlock.testing import hold_elsewhere
+
+   from shop import views
+
+
+   def form_of(url):
+       found, parser = {}, HTMLParser()
+       parser.handle_starttag = lambda tag, pairs: tag == "input" and found.update(
+           {dict(pairs).get("name"): dict(pairs).get("value", "")}
+       )
+       parser.feed(http.get(url).text)
+       return {name: value for name, value in found.items() if name and name[0] != "_"}
+
+
+   views.urlpatterns = [*views.urlpatterns, path("admin/", admin.site.urls)]
+   clear_url_caches()
+   http.force_login(User.objects.create_superuser("clerk"))
+   orders = "/admin/shop/order/"
+   form, rows = form_of(f"{orders}7/change/"), form_of(orders) | {"_save": "Save"}
+   http.post("/orders/7/pay", {"amount": 5})
+   http.post(f"{orders}7/change/", form | {"note": "call back"})
+   assert Order.objects.values_list("paid", "note").get() == (5, "call back")
+   deletion = {"action": "delete_selected", "_selected_action": 7, "post": "yes"}
+   with hold_elsewhere("orders/7"):
+       for url, data in (
+           (orders, rows | {"form-0-note": "edited"}),
+           (f"{orders}7/delete/", {"post": "yes"}),
+           (orders, deletion),
+       ):
+           busy = http.post(url, data)
+           assert (busy.status_code, busy["Retry-After"]) == (423, "1")
+           assert "orders/7" not in busy.text
+   http.post(orders, rows | {"form-0-note": "edited"})
+   assert Order.objects.values_list("paid", "note").get() == (5, "edited")
+   http.post(f"{orders}add/", {"id": 8, "paid": 0})
+   http.post(orders, deletion)
+   assert Order.objects.get().id == 8
+
+   fencedlock.configure("redis://127.0.0.1:1")
+   assert http.post("/orders/8/pay", {"amount": 5}).status_code == 503
 """
-"""Calls the guide's view, and does what the guide says about async views and ``cache.lock()``."""
+"""Uses the guide's view, command and admin, and follows its advice on async views and caches."""
 
 
 def assert_the_guide_runs(
@@ -141,3 +215,24 @@ with Cache(sys.argv[1], {}).lock("import", timeout=30) as lock:
     assert lock.fencing_token
 """
     subprocess.run([sys.executable, "-c", code, own_server().url], check=True)
+
+
+def test_the_migration_lets_a_role_without_privileges_use_locks(own_server, tmp_path):
+    server = own_server(any_postgresql())
+    server.sql("CREATE ROLE shop_app LOGIN")
+    migrations = tmp_path / "shop" / "migrations"
+    migrations.mkdir(parents=True)
+    (migrations / "__init__.py").touch()
+    code = named_block(DOCS / "howto" / "django.rst", "django-roles")
+    (migrations / "0001_locks.py").write_text(code)
+    database = {"NAME": "postgres", "USER": "postgres", "HOST": "127.0.0.1", "PORT": server.port}
+    database["ENGINE"] = "django.db.backends.postgresql"
+    settings = f"INSTALLED_APPS = ['shop']\nDATABASES = {{'default': {database!r}}}"
+    (tmp_path / "settings.py").write_text(settings)
+    command = [sys.executable, "-m", "django", "migrate", "--settings", "settings"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    url = f"postgresql://shop_app@127.0.0.1:{server.port}/postgres"
+    with fencedlock.connect(url) as client, server.connect(user="shop_app") as db:
+        with PostgreSQLLockFence(client).transaction(db, fencedlock.Lock("x", client=client)):
+            limit = db.execute("SHOW idle_in_transaction_session_timeout").fetchone()
+    assert limit == ("5min",)

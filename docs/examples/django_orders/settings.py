@@ -10,5 +10,6 @@ DATABASES = {
     }
 }
 INSTALLED_APPS = ["shop"]
+MIDDLEWARE = ["fencedlock.contrib.django.LockErrorMiddleware"]
 ROOT_URLCONF = "shop.views"
 ALLOWED_HOSTS = ["localhost"]

@@ -42,14 +42,13 @@ def create_order(total: int, session: Database):
 
 @app.post("/orders/{order_id}/pay")
 def pay(order_id: int, amount: int, token: OrderToken, session: Database):
-    fence.check(session, token)  # always check before you read
-    order = session.get(Order, order_id)
-    if order is None:
-        raise HTTPException(404, "There is no such order.")
-    if not 0 < amount <= order.total - order.paid:
-        raise HTTPException(422, "This amount is not due.")
-    order.paid += amount
-    session.commit()
+    with fence.transaction(session, token):
+        order = session.get(Order, order_id)
+        if order is None:
+            raise HTTPException(404, "There is no such order.")
+        if not 0 < amount <= order.total - order.paid:
+            raise HTTPException(422, "This amount is not due.")
+        order.paid += amount
     return {"paid": order.paid}
 
 

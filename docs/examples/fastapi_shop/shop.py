@@ -22,7 +22,7 @@ def log_in(api_key: Annotated[str, Header()], session: Database):
     user = session.scalar(select(User).filter_by(api_key=api_key))
     if user is None:
         raise HTTPException(401)
-    session.commit()  # frees the connection before the wait for the lock
+    session.commit()  # ends the transaction that the query has begun
     return user
 
 
@@ -44,18 +44,16 @@ def charge(amount, idempotency_key):
 
 @app.post("/orders/{order_id}/pay")
 def pay(order_id: int, user: Login, token: Token, session: Database):
-    fence.check(session, token)
-    order = session.get(Order, order_id)
-    if order is None or order.user_id != user.id:
-        raise HTTPException(404)
-    if order.status not in ("open", "paying"):
-        raise HTTPException(400, f"This order is {order.status}.")
-    order.status = "paying"
-    session.commit()
+    with fence.transaction(session, token):
+        order = session.get(Order, order_id)
+        if order is None or order.user_id != user.id:
+            raise HTTPException(404)
+        if order.status not in ("open", "paying"):
+            raise HTTPException(400, f"This order is {order.status}.")
+        order.status = "paying"
 
     charge(order.total, idempotency_key=f"order-{order_id}")
 
-    fence.check(session, token)
-    order.status = "paid"
-    session.commit()
+    with fence.transaction(session, token):
+        order.status = "paid"
     return {"status": "paid"}

@@ -22,7 +22,7 @@ async def log_in(api_key: Annotated[str, Header()], session: Database):
     user = await session.scalar(select(User).filter_by(api_key=api_key))
     if user is None:
         raise HTTPException(401)
-    await session.commit()  # frees the connection before the wait for the lock
+    await session.commit()  # ends the transaction that the query has begun
     return user
 
 
@@ -44,20 +44,18 @@ async def charge(amount, idempotency_key):
 
 @app.post("/orders/{order_id}/pay")
 async def pay(order_id: int, user: Login, token: Token, session: Database):
-    await fence.check(session, token)
-    await session.refresh(user)  # each check expires the loaded objects
-    order = await session.get(Order, order_id)
-    if order is None or order.user_id != user.id:
-        raise HTTPException(404)
-    if order.status not in ("open", "paying"):
-        raise HTTPException(400, f"This order is {order.status}.")
-    order.status = "paying"
-    await session.commit()
+    async with fence.transaction(session, token):
+        await session.refresh(user)  # each check expires the loaded objects
+        order = await session.get(Order, order_id)
+        if order is None or order.user_id != user.id:
+            raise HTTPException(404)
+        if order.status not in ("open", "paying"):
+            raise HTTPException(400, f"This order is {order.status}.")
+        order.status = "paying"
 
     await charge(order.total, idempotency_key=f"order-{order_id}")
 
-    await fence.check(session, token)
-    await session.refresh(order)
-    order.status = "paid"
-    await session.commit()
+    async with fence.transaction(session, token):
+        await session.refresh(order)
+        order.status = "paid"
     return {"status": "paid"}

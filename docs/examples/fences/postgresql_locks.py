@@ -7,7 +7,7 @@ import django
 import fencedlock
 import psycopg
 from django.conf import settings
-from django.db import connection, transaction
+from django.db import connection
 from fencedlock.asyncio import FairLock
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from sqlalchemy import create_engine, text
@@ -23,8 +23,7 @@ db = psycopg.connect(URL, autocommit=True)
 db.execute("CREATE TABLE accounts (id text PRIMARY KEY, balance bigint)")
 db.execute("INSERT INTO accounts VALUES ('a', 100)")
 
-with fencedlock.FairLock("accounts/a") as token, db.transaction():
-    fence.check(db, token)
+with fence.transaction(db, fencedlock.FairLock("accounts/a")) as token:
     (balance,) = db.execute(
         "SELECT balance FROM accounts WHERE id = 'a'"
     ).fetchone()
@@ -35,8 +34,8 @@ print(db.execute("SELECT balance FROM accounts").fetchone())  # prints: (70,)
 
 # The lock was released, so its token is stale.
 try:
-    with db.transaction():
-        fence.check(db, token)
+    with fence.transaction(db, token):
+        db.execute("UPDATE accounts SET balance = 0")
 except fencedlock.StaleTokenError:
     print("rejected")  # prints: rejected
 
@@ -45,8 +44,7 @@ except fencedlock.StaleTokenError:
 async def deposit(amount):
     db = await asyncpg.connect(URL)
     try:
-        async with FairLock("accounts/a") as token, db.transaction():
-            await fence.check(db, token)
+        async with fence.transaction(db, FairLock("accounts/a")):
             return await db.fetchval(
                 "UPDATE accounts SET balance = balance + $1"
                 " WHERE id = 'a' RETURNING balance",
@@ -61,13 +59,8 @@ print(asyncio.run(deposit(10)))  # prints: 80
 # SQLAlchemy
 engine = create_engine(URL.replace("postgresql:", "postgresql+psycopg:"))
 
-with (
-    fencedlock.FairLock("accounts/a") as token,
-    engine.connect() as primary,
-    Session(primary) as session,
-    session.begin(),
-):
-    fence.check(session, token)
+lock = fencedlock.FairLock("accounts/a")
+with Session(engine) as session, fence.transaction(session, lock):
     session.execute(text("UPDATE accounts SET balance = balance + 5"))
 
 engine.dispose()
@@ -80,10 +73,8 @@ settings.configure(
 )
 django.setup()
 
-with fencedlock.FairLock("accounts/a") as token, transaction.atomic():
-    fence.check("default", token)
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE accounts SET balance = balance + 5")
+with fence.transaction("default", lock), connection.cursor() as cursor:
+    cursor.execute("UPDATE accounts SET balance = balance + 5")
 
 connection.close()
 print(db.execute("SELECT balance FROM accounts").fetchone())  # prints: (90,)
@@ -92,16 +83,13 @@ print(db.execute("SELECT balance FROM accounts").fetchone())  # prints: (90,)
 exports = fencedlock.BoundedSemaphore("exports", 3)
 ledger = fencedlock.RWLock("ledger")
 
-with exports.permit() as permit, db.transaction():
-    fence.check(db, permit.token)
+with fence.transaction(db, exports.permit()):
     rows = db.execute("SELECT * FROM accounts").fetchall()
 
-with ledger.write as token, db.transaction():
-    fence.check(db, token)
+with fence.transaction(db, ledger.write):
     db.execute("UPDATE accounts SET balance = balance + 10")
 
-with ledger.read as token, db.transaction():
-    fence.check(db, token)
+with fence.transaction(db, ledger.read):
     print(
         db.execute("SELECT balance FROM accounts").fetchone()
     )  # prints: (100,)
@@ -109,13 +97,11 @@ with ledger.read as token, db.transaction():
 # Reading and then writing takes two transactions.
 FIND = "SELECT 1 FROM accounts WHERE id = 'b'"
 
-with ledger.read as token, db.transaction():
-    fence.check(db, token)
+with fence.transaction(db, ledger.read):
     is_missing = db.execute(FIND).fetchone() is None
 
 if is_missing:
-    with ledger.write as token, db.transaction():
-        fence.check(db, token)
+    with fence.transaction(db, ledger.write):
         if db.execute(FIND).fetchone() is None:
             db.execute("INSERT INTO accounts VALUES ('b', 0)")
 

@@ -19,8 +19,7 @@ db.execute("CREATE TABLE accounts (id text PRIMARY KEY, balance bigint)")
 db.execute("INSERT INTO accounts VALUES ('a', 100)")
 
 # psycopg
-with fencedlock.FairLock("accounts/a") as token, db.transaction():
-    fence.check(db, token)
+with fence.transaction(db, fencedlock.FairLock("accounts/a")):
     (balance,) = db.execute(
         "SELECT balance FROM accounts WHERE id = 'a'"
     ).fetchone()
@@ -32,12 +31,8 @@ print(db.execute("SELECT balance FROM accounts").fetchone())  # prints: (70,)
 # psycopg2
 connection = psycopg2.connect("dbname=shop")
 
-with (
-    fencedlock.FairLock("accounts/a") as token,
-    connection,
-    connection.cursor() as cursor,
-):
-    fence.check(connection, token)
+lock = fencedlock.FairLock("accounts/a")
+with fence.transaction(connection, lock), connection.cursor() as cursor:
     cursor.execute("UPDATE accounts SET balance = balance + 5 WHERE id = 'a'")
 
 connection.close()
@@ -47,8 +42,7 @@ connection.close()
 async def deposit(amount):
     db = await asyncpg.connect(database="shop")
     try:
-        async with FairLock("accounts/a") as token, db.transaction():
-            await fence.check(db, token)
+        async with fence.transaction(db, FairLock("accounts/a")):
             return await db.fetchval(
                 "UPDATE accounts SET balance = balance + $1"
                 " WHERE id = 'a' RETURNING balance",

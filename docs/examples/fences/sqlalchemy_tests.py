@@ -27,8 +27,11 @@ def session():
 def test_a_stale_token_is_rejected(session):
     with fencedlock.Lock("accounts/a") as old_token:
         pass
-    with fencedlock.Lock("accounts/a") as token, session.begin():
-        fence.check(session, token)
+    with fence.transaction(session, fencedlock.Lock("accounts/a")):
+        pass
 
-    with pytest.raises(fencedlock.StaleTokenError), session.begin():
-        fence.check(session, old_token)
+    with (
+        pytest.raises(fencedlock.StaleTokenError),
+        fence.transaction(session, old_token),
+    ):
+        pass

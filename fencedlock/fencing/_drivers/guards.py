@@ -135,11 +135,11 @@ class Guard:
         """Restore the connection and return it. A caller that kept a method may repeat this."""
         connection = self._connection()
         self._checks.clear()
+        while self._cleanups:  # These come first, so that the rollback after an interrupt goes on.
+            self._cleanups.pop()()
         while self._replaced:
             name, earlier = self._replaced.popitem()
             vars(connection).pop(name, None)  # mysqlclient refuses delattr().
             if earlier is not None:
                 vars(connection)[name] = earlier
-        while self._cleanups:
-            self._cleanups.pop()()
         return connection

@@ -24,17 +24,15 @@ class PaymentTests(TestCase):
             assert pay(30).status_code == 423
 
     def test_a_stale_write_is_refused(self):
-        add_payment = views.add_payment
+        check = views.fence.check
 
-        def after_a_pause(token, order_id, amount):
-            lose(token.lock)
-            with hold_elsewhere(token.lock) as newer_token:
-                add_payment(newer_token, order_id, 12)
-            return add_payment(token, order_id, amount)
+        def check_too_late(using, token):
+            lose(token.lock)  # as if the worker had been frozen
+            check(using, token)
 
-        with mock.patch.object(views, "add_payment", after_a_pause):
+        with mock.patch.object(views.fence, "check", check_too_late):
             assert pay(30).status_code == 409
-        assert Order.objects.get().paid == 12
+        assert not Order.objects.exists()
 
     def test_the_migrations_are_complete(self):
         call_command("makemigrations", check=True, verbosity=0)
