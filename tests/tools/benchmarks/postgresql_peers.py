@@ -4,6 +4,7 @@ Each is one prepared statement to acquire and one to release. Neither renews, re
 loss. A function returns the calls that acquire and release the lock.
 """
 
+import queue
 import time
 import zlib
 from collections.abc import Callable
@@ -37,8 +38,26 @@ _END_LEASE = "UPDATE leases SET until = '-infinity' WHERE name = %s AND token = 
 
 def connect(url: str) -> psycopg.Connection:
     connection = psycopg.connect(url, autocommit=True)
+    if connection.execute("SELECT pg_backend_pid()").fetchone() != (connection.info.backend_pid,):
+        connection.prepare_threshold = None  # behind PgBouncer
     connection.execute(_TABLES)
     return connection
+
+
+class Pool:
+    """A few connections, of which each statement borrows one."""
+
+    def __init__(self, url: str, size: int) -> None:
+        self._free = queue.Queue[psycopg.Connection]()
+        for _ in range(size):
+            self._free.put(connect(url))
+
+    def execute(self, sql: str, parameters: list[object]) -> psycopg.Cursor:
+        connection = self._free.get()
+        try:
+            return connection.execute(sql, parameters)
+        finally:
+            self._free.put(connection)
 
 
 def with_counter(connection: psycopg.Connection, name: str) -> Calls:
