@@ -133,3 +133,27 @@ def test_a_task_joins_the_queue_while_the_tasks_before_it_enter(
     assert len(entering) == 4
     assert sorted(places, key=places.__getitem__) == list(dict.fromkeys(called))
     assert not any(claim.on_placed for claim in called), "a hold would keep its loop alive"
+
+
+@pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
+def test_a_blocking_claim_takes_a_place_with_its_first_join(
+    kind, etcd_server, connect, name, monkeypatch
+):
+    monkeypatch.setattr(acquiring, "JOIN_SECONDS", 600)
+    client = connect(etcd_server.url)
+    lock = shared_lock(kind, fencedlock, name, client)
+    send = ClaimRequest._send_join
+    joins = []
+
+    def record(request, queue, lease):
+        request._waiter_lease()  # as after an earlier race
+        joins.append(lease)
+        return send(request, queue, lease)
+
+    monkeypatch.setattr(ClaimRequest, "_send_join", record)
+    with shared_lock(kind, fencedlock, name, connect(etcd_server.url)):
+        visit(lock)
+        joins.clear()
+        visit(lock)
+    assert len(joins) == 1
+    assert not client._state.listening
