@@ -292,7 +292,8 @@ def test_the_lock_is_held_until_the_background_jobs_end(
     said = run.stdout.readline()
     assert "keeping the lock until its background jobs end" in said
     if program == RUN:
-        assert re.search(r"such as '(cat|timeout)' \(pid \d+\).*--kill-leftovers", said)
+        # A job may still be the shell that is about to become cat.
+        assert re.search(r"such as '(cat|timeout|sh)' \(pid \d+\).*--kill-leftovers", said)
     assert client.inspect("x").locked
     (tmp_path / "gate").write_text("")
     assert run.wait() == 3
