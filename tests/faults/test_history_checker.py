@@ -838,3 +838,17 @@ def test_a_second_with_several_grants_counts_once() -> None:
     for token, at in enumerate([10.0, 10.5, 13.0]):
         story.hold("p0.1/t0", at, at + 0.1, at + 0.2, token)
     assert story.history().activity == Activity(seconds=4, seconds_with_grant=2)
+
+
+@pytest.mark.parametrize(
+    ("permits", "misses_commits", "is_wrong"),
+    [(0, True, False), (0, False, True), (-1, True, True)],
+)
+def test_only_a_lossy_failover_excuses_readers_with_two_tokens(permits, misses_commits, is_wrong):
+    story = Story()
+    story.fault("kill-primary", 2, 3, "*", misses_commits=misses_commits)
+    for at, token, kind in ((1, 7, 0), (4, 8, permits)):
+        about = {"token": token, "grant": token, "permits": kind, "slots": [], "limit": 1}
+        story.tell(at, f"a/{at}", NOTE, "share", **about)
+        story.tell(5, f"a/{at}", NOTE, "share ends", **about, deadline=1000, lost=None)
+    assert bool(list(rules.shared_locks(story.history(), BOUNDS))) is is_wrong
