@@ -47,8 +47,6 @@ _KINDS = (
     "call a function with the blocking statement through sync_to_async())"
 )
 
-_HOOK_FAILED = "a hook of the commit has failed, and the transaction may be committed"
-
 ROLLBACK_SECONDS = 1.0
 """How long a cancelled task waits for its rollback, so that its connection is usable again."""
 
@@ -203,8 +201,7 @@ class _Transaction:
                         self._is_committing = depth == 0
                     self._has_committed = True
                 except FencedLockError as error:
-                    if self._is_committing:
-                        raise RuntimeError(_HOOK_FAILED) from error
+                    self._raise_if_from_hook(error)
                     raise
                 finally:
                     self.caller = None  # Interrupts: no call.
@@ -237,8 +234,7 @@ class _Transaction:
                         self._is_committing = depth == 0
                     self._has_committed = True
                 except FencedLockError as error:
-                    if self._is_committing:
-                        raise RuntimeError(_HOOK_FAILED) from error
+                    self._raise_if_from_hook(error)
                     raise
                 finally:
                     try:
@@ -250,6 +246,13 @@ class _Transaction:
             if not self._has_committed:
                 raise
             _log_failed_release(error)
+
+    def _raise_if_from_hook(self, error: FencedLockError) -> None:
+        """Replace an error from inside the commit, which would say that nothing was committed."""
+        if self._is_committing:
+            raise RuntimeError(
+                "a hook of the commit has failed, and the transaction may be committed"
+            ) from error
 
     def refuse_mistakes(self, *, is_async: bool) -> None:
         """Raise an error before the lock is requested."""

@@ -29,7 +29,9 @@ class SessionDriver(SQLAlchemyDriver):
 
     @property
     def dialect(self) -> str:  # type: ignore[override]
-        return str(getattr(self.connection, "get_bind", lambda: self.connection)().dialect.name)
+        is_session = hasattr(self.connection, "get_bind")
+        bind = self.connection.get_bind() if is_session else self.connection
+        return str(bind.dialect.name)
 
     def is_busy(self) -> bool:
         bind = getattr(getattr(self.connection, "sync_session", self.connection), "bind", None)
