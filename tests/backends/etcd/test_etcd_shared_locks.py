@@ -29,8 +29,8 @@ def test_a_delayed_reader_gets_a_higher_token_than_an_intervening_writer(
     send = ClaimRequest._send_join
     written = []
 
-    def late(request: ClaimRequest, queue: Queue, *arguments: Any) -> Any:
-        if queue.holders:  # the claim has decided to share the token of the other reader
+    def late(request: ClaimRequest, queue: Queue | None, *arguments: Any) -> Any:
+        if queue and queue.holders:  # the claim has decided to share the token of the other reader
             monkeypatch.undo()
             theirs.read.release()
             written.append(visit(theirs.write).value)

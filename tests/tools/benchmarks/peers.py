@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from importlib.util import find_spec
 
-MODULES = {"python-redis-lock": "redis_lock", "pottery": "pottery"}
+MODULES = {"python-redis-lock": "redis_lock", "pottery": "pottery", "etcd3": "etcd3"}
 """The module of each package. The label of a lock contains the name of its package."""
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import trustme
 
-from tests.support.etcd_servers import EtcdServer, any_etcd
+from tests.support.etcd_servers import EtcdCluster, EtcdServer, any_etcd
 from tests.support.postgresql_programs import run
 from tests.support.postgresql_servers import PgBouncerServer, PostgreSQLLockServer, any_postgresql
 from tests.support.servers import (
@@ -69,6 +69,25 @@ def new_etcd_with_tls() -> Iterator[EtcdWithTLS]:
         new_server("etcd", cert_file=own, key_file=own) as server,
     ):
         yield EtcdWithTLS(server.process.pid, server.port, f"etcds://{server.endpoint}?ca={ca}")
+
+
+@contextmanager
+def new_etcd_cluster_with_tls() -> Iterator[tuple[list[EtcdServer], str]]:
+    """Yield three members, and the file of their certificate authority."""
+    authority = trustme.CA()
+    certificate = authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem
+    with (
+        authority.cert_pem.tempfile() as ca,
+        certificate.tempfile() as own,
+        tempfile.TemporaryDirectory(prefix="flb") as folder,
+    ):
+        cluster = EtcdCluster(Path(folder), any_etcd(), cert_file=own, key_file=own)
+        try:
+            for member in cluster.members:
+                member.start()
+            yield cluster.members, ca
+        finally:
+            cluster.kill()
 
 
 @contextmanager

@@ -34,11 +34,16 @@ class ResponseHeader(Protocol):
     raft_term: int
 
 
-class RangeResponse(Protocol):
+class NestedRange(Protocol):
+    """The keys that a read inside a transaction has found."""
+
+    kvs: list[KeyValue]
+
+
+class RangeResponse(NestedRange, Protocol):
     """The keys that a read has found."""
 
     header: ResponseHeader
-    kvs: list[KeyValue]
     more: bool
     """True if the limit of the request has cut off further keys."""
 
@@ -54,7 +59,7 @@ class TxnRequest(Protocol):
 class OperationResponse(Protocol):
     """The result of one operation. Only the field for the kind of the operation is set."""
 
-    response_range: RangeResponse
+    response_range: NestedRange
     response_txn: TxnResponse
 
     def HasField(self, name: str, /) -> bool:  # noqa: N802 - protobuf's name
