@@ -12,7 +12,7 @@ from fencedlock._base.handle import handle_of
 from fencedlock._base.locks import BaseLock
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.log import logger
-from fencedlock._runtime.patient_tries import PatientTry
+from fencedlock._runtime.claims.patient_tries import PatientTry
 from fencedlock._token import excerpt
 from fencedlock._transport.failures import has_reason
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError

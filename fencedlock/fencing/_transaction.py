@@ -21,10 +21,10 @@ from fencedlock._base.statements import MustBeEntered, expecting_entry, mark_as_
 from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.log import logger
-from fencedlock._runtime.client_state import entries_named, holds_named
-from fencedlock._runtime.context_holds import usable_holds
-from fencedlock._runtime.loss import raise_before_commit
-from fencedlock._runtime.owners import current_owner
+from fencedlock._runtime.callers.owners import current_owner
+from fencedlock._runtime.holds.context_holds import usable_holds
+from fencedlock._runtime.holds.loss import raise_before_commit
+from fencedlock._runtime.state.client_state import entries_named, holds_named
 from fencedlock._sync.statements import is_looked_up_by_with
 from fencedlock._token import FencingToken, split_slot
 from fencedlock.errors import ConfigurationError, FencedLockError, LockLostError

@@ -49,7 +49,7 @@ TESTS: dict[str, dict[str, list[str]]] = {
         "tests/contract/test_shared_lock_guarantees.py": [
             "test_a_lost_lock_is_reported_to_the_holder_and_its_successor",
         ],
-        "tests/runtime/test_thread_and_process_exit.py": [
+        "tests/runtime/upkeep/test_thread_and_process_exit.py": [
             "test_an_exit_in_a_block_whose_lock_was_lost_does_not_report_success",
         ],
         "tests/backends/redis/test_quorum.py": [
@@ -67,7 +67,7 @@ TESTS: dict[str, dict[str, list[str]]] = {
             "test_a_holder_keeps_its_lock_if_its_own_thread_closes_the_client",
             "test_closing_the_default_client_under_working_threads_causes_no_overlap",
         ],
-        "tests/runtime/test_garbage_collection.py": [
+        "tests/runtime/upkeep/test_garbage_collection.py": [
             "test_a_held_lock_outlives_the_programs_last_reference",
         ],
         "tests/contract/test_abandoned_jobs.py": [

@@ -1,5 +1,6 @@
 """The rules for the structure of the code that ``import-linter`` does not check."""
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,11 @@ import fencedlock
 import fencedlock.asyncio
 
 PACKAGE = Path(fencedlock.__file__).parent
+
+
+def test_no_folder_has_more_than_21_python_files() -> None:
+    counts = Counter(str(file.parent) for file in PACKAGE.rglob("*.py"))
+    assert {folder: count for folder, count in counts.items() if count > 21} == {}
 
 
 @pytest.mark.parametrize("name", fencedlock.asyncio.__all__)

@@ -14,6 +14,7 @@ from fencedlock._backends.etcd.grants import (
 )
 from fencedlock._backends.etcd.group_commit import Member
 from fencedlock._backends.etcd.keys import LockKeys, keys_under
+from fencedlock._backends.etcd.leasing.waiter_leases import WaiterLease
 from fencedlock._backends.etcd.queueing import QueueRequests, read_lock, transaction
 from fencedlock._backends.etcd.transport.message_types import Operation, TxnRequest, TxnResponse
 from fencedlock._backends.etcd.transport.messages import (
@@ -24,7 +25,6 @@ from fencedlock._backends.etcd.transport.messages import (
     when,
 )
 from fencedlock._backends.etcd.transport.templates import serialize
-from fencedlock._backends.etcd.waiter_leases import WaiterLease
 from fencedlock._core.claims import Claim
 from fencedlock._core.responses import Grant
 

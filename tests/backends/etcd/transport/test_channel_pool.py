@@ -16,7 +16,7 @@ import pytest
 import trustme
 
 import fencedlock
-from fencedlock._backends.etcd import lease_calls
+from fencedlock._backends.etcd.leasing import lease_calls
 from fencedlock._backends.etcd.transport import channels, etcd3_clients
 from fencedlock._backends.etcd.transport.attempts import Attempt
 from fencedlock._backends.etcd.transport.channels import CALLER_CHANNELS, MAX_CHANNELS, Channel

@@ -14,7 +14,7 @@ import trustme
 
 import fencedlock
 from fencedlock import BackendError, BackendMisconfiguredError, BackendUnavailableError
-from fencedlock._backends.etcd import lease_calls
+from fencedlock._backends.etcd.leasing import lease_calls
 from fencedlock._backends.etcd.transport import methods as wire
 from fencedlock._backends.etcd.transport.connections import Connections
 from fencedlock._backends.etcd.transport.grpc_process import TASKS

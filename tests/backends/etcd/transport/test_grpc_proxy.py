@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import fencedlock
-from fencedlock._backends.etcd import lease_calls
-from fencedlock._backends.etcd.waiter_leases import JOIN_SECONDS, RECENT_SECONDS
+from fencedlock._backends.etcd.leasing import lease_calls
+from fencedlock._backends.etcd.leasing.waiter_leases import JOIN_SECONDS, RECENT_SECONDS
 from fencedlock._platform.clock import now_seconds
 from tests.backends.etcd.internals import session_of
 from tests.support.contenders import visit

@@ -1,0 +1,1 @@
+"""Who is calling: a thread, a task or the job of a pool. Nothing here knows a client."""

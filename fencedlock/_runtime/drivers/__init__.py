@@ -1,0 +1,1 @@
+"""How a thread or a task carries out claims and holds. It does not know the heartbeat."""
