@@ -55,11 +55,6 @@ from fencedlock._runtime.holds.releasing import (
 from fencedlock._runtime.state.client_state import ClientState
 from fencedlock.errors import ConfigurationError, NotOwnedError
 
-# Looking up a member of an enum is slow, and every release needs these.
-_HELD = LeaseState.HELD
-_LOST = LeaseState.LOST
-_RELEASED = LeaseState.RELEASED
-
 
 def acquire(
     record: HandleRecord, owner: Owner, slot: Slot, timeout_seconds: float, detached: str = ""
@@ -228,7 +223,7 @@ def release(
     ``keep_seconds`` afterwards.
     """
     state = record.state
-    is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
+    is_doubtful = hold.state is not LeaseState.HELD or now_seconds() >= hold.deadline
     if is_doubtful and release_lost(state, hold):
         return Release.ended(record.error_of_release(hold))
     if running_jobs and release_after_jobs(state, hold, keep_seconds):
@@ -247,8 +242,8 @@ def release(
             on_end = partial(_finish_release, record, hold, pending, lock)
             send_release_in_loop(state, hold, session.calls, on_end)
     except BaseException:  # Interrupts: finish later.
-        if hold.state is not _LOST:
-            hold.state = _RELEASED
+        if hold.state is not LeaseState.LOST:
+            hold.state = LeaseState.RELEASED
         state.scheduler.dropped(hold)
         raise
     return pending
@@ -260,7 +255,7 @@ def _finish_release(
     try:
         finish_release(record.state, hold, outcome)
     finally:  # The task must go on even after an interrupt.
-        pending.end(record.error_of_release(hold) if hold.state is _LOST else None)
+        pending.end(record.error_of_release(hold) if hold.state is LeaseState.LOST else None)
 
 
 async def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:

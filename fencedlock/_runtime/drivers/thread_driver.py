@@ -53,11 +53,6 @@ Notifications may not reach it, because the call that it has interrupted may hol
 client library, such as gRPC.
 """
 
-# Looking up a member of an enum is slow, and every release needs these.
-_HELD = LeaseState.HELD
-_LOST = LeaseState.LOST
-_RELEASED = LeaseState.RELEASED
-
 
 def acquire(
     record: HandleRecord,
@@ -240,12 +235,12 @@ def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None
     """
     state = record.state
     name = record.entry.name
-    is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
+    is_doubtful = hold.state is not LeaseState.HELD or now_seconds() >= hold.deadline
     if is_doubtful and release_lost(state, hold):
         raise_unless_none(record.error_of_release(hold))
         return
     if state.at_exit and sys.is_finalizing():  # No request can be sent, so the lease has to expire.
-        hold.state = _RELEASED
+        hold.state = LeaseState.RELEASED
         return
     if running_jobs and release_after_jobs(state, hold, keep_seconds):
         return
@@ -259,8 +254,8 @@ def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None
         if begin_release(state, hold):
             finish_release(state, hold, send_release(state, hold))
     except BaseException:  # Interrupts: finish later.
-        if hold.state is not _LOST:
-            hold.state = _RELEASED
+        if hold.state is not LeaseState.LOST:
+            hold.state = LeaseState.RELEASED
         state.scheduler.dropped(hold)
         raise
     finally:
@@ -268,7 +263,7 @@ def release(record: HandleRecord, hold: Hold, keep_seconds: float = 0.0) -> None
             in_progress[name] = interrupted
         elif name in in_progress:
             del in_progress[name]
-    if hold.state is _LOST:
+    if hold.state is LeaseState.LOST:
         raise_unless_none(record.error_of_release(hold))
 
 

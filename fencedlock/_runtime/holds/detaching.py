@@ -22,10 +22,6 @@ from fencedlock.errors import NotOwnedError
 
 _SECRET_BYTES = 32
 
-# Interrupts: no call. Cleanups use these instead of looking up the members.
-_LOST = LeaseState.LOST
-_RELEASED = LeaseState.RELEASED
-
 
 def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     """Detach a hold, which the server then keeps for ``lease_seconds``. Return its secret.
@@ -39,8 +35,8 @@ def detach(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     except NotOwnedError:
         raise
     except BaseException:  # Interrupts: finish later. Other errors need the same cleanup.
-        if hold.state is not _LOST:
-            hold.state = _RELEASED
+        if hold.state is not LeaseState.LOST:
+            hold.state = LeaseState.RELEASED
         state.scheduler.dropped(hold)
         raise
     return secret
@@ -86,7 +82,7 @@ def finish_detaching(state: ClientState, hold: Hold, outcome: Outcome) -> None:
         finally:
             del outcome  # avoids a reference cycle through the traceback
     read_response(state, hold, outcome)
-    if hold.state is _LOST:
+    if hold.state is LeaseState.LOST:
         raise lost_error(hold)
 
 

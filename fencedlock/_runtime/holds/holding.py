@@ -45,10 +45,6 @@ BRIEF_RENEWAL_SECONDS = 0.05
 A hold that ends sooner saves this request.
 """
 
-# Interrupts: no call. Looking up a member of an enum is also slow.
-_HELD = LeaseState.HELD
-_RELEASED = LeaseState.RELEASED
-
 
 def make_hold(record: HandleRecord, claim: Claim, grant: Grant, slot: Slot | None) -> bool:  # noqa: C901, PLR0912
     """Turn a grant into a hold. Return False if the grant has expired or the claim is closed.
@@ -144,7 +140,7 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
             del hold.levels[1]
             hold.innermost = hold.innermost.below
         except IndexError:  # the heartbeat has just removed the outer level
-            hold.state = _RELEASED
+            hold.state = LeaseState.RELEASED
             state.scheduler.dropped(hold)
         raise
     return True
@@ -152,7 +148,7 @@ def acquire_nested(state: ClientState, hold: Hold) -> bool:
 
 def released_nested(record: HandleRecord, hold: Hold) -> LockLostError | None:
     """Complete a release that has removed one of several levels, and return its error. No I/O."""
-    is_doubtful = hold.state is not _HELD or now_seconds() >= hold.deadline
+    is_doubtful = hold.state is not LeaseState.HELD or now_seconds() >= hold.deadline
     if is_doubtful and is_lost(record.state, hold):
         return record.error_of_release(hold)
     record.state.scheduler.sync_soon(hold)

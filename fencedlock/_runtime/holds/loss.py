@@ -29,8 +29,6 @@ from fencedlock._transport.failures import REVIEW_WRITES, has_reason, is_timeout
 from fencedlock._transport.stalls import CAUSES_OF_PAUSES, SUSPICION
 from fencedlock.errors import LockLostError, NotOwnedError
 
-_HELD = LeaseState.HELD  # looking up a member of an enum is slow
-
 LOG_SECONDS = 0.05
 """How long after a loss ``on_lost`` waits for the log message, because it may end the process."""
 
@@ -43,7 +41,7 @@ def raise_if_lost(state: ClientState, hold: Hold) -> None:
         NotOwnedError: The hold has been released.
     """
     now = now_seconds()
-    if hold.state is _HELD and now < hold.deadline:
+    if hold.state is LeaseState.HELD and now < hold.deadline:
         return
     if hold.state is not LeaseState.LOST and now >= hold.deadline:
         report_deadline_passed(state, hold, now)

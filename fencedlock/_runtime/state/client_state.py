@@ -24,7 +24,6 @@ from fencedlock._platform.liveness import identity
 from fencedlock._platform.log import logger
 from fencedlock._platform.process import finalizing_error, not_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
-from fencedlock._platform.threads import SharedWeakSet
 from fencedlock._runtime.callers.owners import new_client_id
 from fencedlock._runtime.state.callbacks import Callbacks, CallbackThreads
 from fencedlock._runtime.state.local_queues import LocalQueues
@@ -566,7 +565,7 @@ def _call(reference: weakref.WeakMethod[Callable[..., object]], *arguments: obje
         method(*arguments)
 
 
-all_states: SharedWeakSet[ClientState] = SharedWeakSet()
+all_states: weakref.WeakSet[ClientState] = weakref.WeakSet()
 """The states of all clients in this process. A state outlives its client while its threads run."""
 
 

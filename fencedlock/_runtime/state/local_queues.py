@@ -49,7 +49,6 @@ ENTRY_SECONDS = 0.25
 """How long after the end of its batch an heir may still use the lock that was passed to it."""
 
 _NO_LOOP = id(None)
-_RELEASED = LeaseState.RELEASED  # looking up a member of an enum is slow
 
 type Holds = Mapping[int, Hold]
 
@@ -369,7 +368,7 @@ def _may_pass(hold: Hold) -> bool:
     return (
         not hold.claim.detached
         and not (hold.operation or hold.successor or hold.reported_at_risk)
-        and hold.state is _RELEASED
+        and hold.state is LeaseState.RELEASED
         and hold.token + 1 - hold.server_token < BATCH_TOKENS
         and now_seconds() < _end_of_batch(hold)
     )

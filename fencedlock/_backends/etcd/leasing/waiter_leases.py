@@ -5,6 +5,7 @@ entry, and that moves the entry to the lease for holds. A waiter whose lease has
 under a longer lease.
 """
 
+import weakref
 from collections.abc import Callable
 from functools import partial
 
@@ -16,7 +17,6 @@ from fencedlock._backends.etcd.transport.mutexes import SingleFlight
 from fencedlock._core.claims import Claim, client_id_of
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import make_mutex
-from fencedlock._platform.threads import SharedWeakSet
 
 WAITER_TTL_SECONDS = 2
 """The length of the leases, which is the shortest that etcd grants with its default settings."""
@@ -53,7 +53,7 @@ class WaiterLease:
         self.renewed_at: float = renewed_at
         self._extra_seconds = extra_seconds
         self._is_over = False
-        self._claims: SharedWeakSet[Claim] = SharedWeakSet()
+        self._claims: weakref.WeakSet[Claim] = weakref.WeakSet()
         self._rescued_at = 0.0
 
     def add_waiter(self, claim: Claim) -> None:
