@@ -13,13 +13,12 @@ If one is renamed, its jobs can reenter an ``RLock`` that an earlier job has lef
 """
 
 
-def running_job(own_frames: int = 0) -> FrameType | None:
+def running_job() -> FrameType | None:
     """Return the job that the caller is a part of, or None if no pool has started this thread.
 
-    The initializer of a pool counts as a job that lasts as long as the thread. The search skips
-    ``own_frames`` frames, because each one costs the creation of an object.
+    The initializer of a pool counts as a job that lasts as long as the thread.
     """
-    frame: FrameType | None = sys._getframe(1 + own_frames)  # noqa: SLF001 - it is documented
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - it is documented
     of_asgiref = None
     while frame is not None and (module := frame.f_globals.get("__name__")) not in _POOLS:
         of_asgiref = frame if module == "asgiref.sync" else of_asgiref

@@ -96,7 +96,7 @@ def make_hold(record: HandleRecord, claim: Claim, grant: Grant, slot: Slot | Non
     if acquirer.kind == "task":
         watch_jobs()
     elif this_thread.owner.is_in_pool:
-        hold.acquired_in(running_job(own_frames=4))
+        hold.acquired_in(running_job())
 
     if claim.queue is not None:
         claim.queue.leave(claim, hold)
