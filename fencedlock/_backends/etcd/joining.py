@@ -124,7 +124,8 @@ class Join(Member):
             return None
         mark, kv = found
         lease_id = state.lease.id
-        if kv.value != self._stored or kv.lease != lease_id or mark.version != 1:
+        is_own = kv.value == self._stored and kv.lease == lease_id
+        if not is_own or kv.create_revision != revision or mark.version != 1:
             return None
         state.record_grant(Entry(state.key, revision, revision, lease_id, self._value), None)
         state.end_join()

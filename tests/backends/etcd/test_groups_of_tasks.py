@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Awaitable, Iterator
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -167,15 +168,25 @@ def test_the_grants_of_a_blocked_loop_expire(backend: EtcdServer, connect: Conne
         asyncio.run(main())
 
 
-def test_tasks_without_a_carrier_use_the_usual_threads(
+def test_a_group_whose_thread_could_not_start_is_never_sent(
     crowd: Crowd, backend: EtcdServer, sizes: list[int], monkeypatch: pytest.MonkeyPatch
 ):
-    async def main() -> None:
-        assert await crowd.acquire() + await crowd.release() == [True] * 3 + [None] * 3
+    """The executor keeps such a job, and the next thread that does start runs it."""
+    begin = loop_calls.EtcdLoopCalls._begin_group
 
-    monkeypatch.setattr(loop_calls.EtcdLoopCalls, "_begin_group", lambda *_: None)
+    def without_threads(calls: Any, first: Any) -> Any:
+        with patch.object(threading.Thread, "start", side_effect=RuntimeError):
+            return begin(calls, first)
+
+    async def main() -> None:
+        with patch.object(loop_calls.EtcdLoopCalls, "_begin_group", without_threads):
+            assert await crowd.acquire() + await crowd.release() == [True] * 3 + [None] * 3
+        assert not sizes
+        async with fencedlock.asyncio.Lock(f"{crowd.names[0]}/later", client=crowd.client):
+            pass
+
+    monkeypatch.setattr(loop_calls, "MAX_GROUPS", 1)  # This thread runs the old jobs first.
     asyncio.run(main())
-    assert not sizes
     assert [backend.leftovers(each) for each in crowd.names] == [set()] * 3
 
 
