@@ -427,6 +427,12 @@ def test_an_invalid_methods_option_is_rejected(middleware: Any, methods: Any) ->
         middleware(None, fence=None, methods=methods)
 
 
+@pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS", "QUERY", "TRACE"])
+def test_a_safe_method_needs_no_token(method: str) -> None:
+    app = WSGIFencing(lambda *_: [b"served"], None)
+    assert list(app({"REQUEST_METHOD": method}, lambda *_: None)) == [b"served"]
+
+
 def test_methods_may_come_from_an_iterator() -> None:
     app = WSGIFencing(lambda *_: [], None, methods=iter(["post"]))  # type: ignore[arg-type]
     for _ in range(2):

@@ -22,7 +22,7 @@ class FlushingCapture:
 def messages_except_pauses(
     caplog: pytest.LogCaptureFixture, level: int = logging.NOTSET
 ) -> list[str]:
-    """Return the messages of ``level`` or above, without the warning that this process was paused.
+    """Return the messages of ``level`` or above, without the warning that this process was frozen.
 
     On a busy machine, any test can be paused for a second, for example by a garbage collection. A
     test that expects an empty log must therefore allow that warning.

@@ -72,7 +72,7 @@ class TestPauseDuringRequests:
         for error in errors:
             assert "may also lie in the client" in error
             # On a busy machine, the process that catches up after the pause is also overloaded.
-            assert "this process was paused" in error or "seems to be overloaded" in error
+            assert "this process was frozen" in error or "seems to be overloaded" in error
             assert "max_connections" not in error
 
 
@@ -137,7 +137,7 @@ class TestExplanation:
         stalls = Stalls()
         stalls.heartbeat_sleeps(-3)
         text = self.explained(stalls, timed_out("no response"), Server.UNKNOWN)
-        assert text.startswith("a request timed out, because this process was paused for")
+        assert text.startswith("a request timed out, because this process was frozen for")
         refused = BackendUnavailableError("refused")
         assert self.explained(stalls, refused, Server.UNKNOWN) == "refused"
 

@@ -293,7 +293,7 @@ def why_not_renewed(state: ClientState, hold: Hold) -> str:
     due_at = hold.deadline - hold.lease_seconds + interval
     seen = [hold.trouble, hold.failover, state.stalls.describe(due_at, interval)]
     # A silent server would have made a renewal time out long before the end of the lease.
-    unseen = "no server error was seen, so this process may have been paused or overloaded"
+    unseen = "no server error was seen, so this process may have been frozen or overloaded"
     return "; also, ".join(filter(None, seen)) or f"{unseen}. {CAUSES_OF_PAUSES}"
 
 

@@ -41,7 +41,7 @@ LIMITS = [
     Limit(timeout=1.2, socket_timeout=5, seconds=1.2 + GRACE_SECONDS),
     Limit(timeout=0, socket_timeout=1, seconds=1 + 1),
 ]
-"""The time of the first request, and that of the one repeat in case this process was paused."""
+"""The time of the first request, and that of the one repeat in case this process was frozen."""
 
 Call = Callable[[ModuleType, fencedlock.Client, float], Any]
 """Makes a call with this timeout, using ``fencedlock`` or ``fencedlock.asyncio``."""

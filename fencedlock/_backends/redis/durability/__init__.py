@@ -9,9 +9,9 @@ can't wait, it gets BackendUnavailableError with the reason, because nobody else
 - **Failover.** The replicas have to confirm each grant. ``replicas.py`` counts them,
   ``confirmation.py`` waits for them, and ``shared_wait.py`` does that for an event loop.
 - **Restart.** Unless its data shows that it has kept everything, a server grants nothing during a
-  *pause* of one lease. By its end, a holder that is cut off has stopped. Acquisitions are sent with
-  a deadline in the past, and releases hand off no lock, so that they take nothing from the holders
-  that return.
+  *pause* of one lease. By then, the lease of a holder that is cut off has ended. Acquisitions are
+  sent with a deadline in the past, and releases hand off no lock, so that they take nothing from
+  the holders that return.
 - **Reclaim.** After the master has changed, a holder restores its own hold (``reclaims.py``).
 
 ``survey.py`` reads ``INFO`` (``info.py``) on each new connection, and sets the conditions of the
