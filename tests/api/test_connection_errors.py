@@ -27,8 +27,6 @@ from tests.support.proxy import HOLD_AND_CUT
 from tests.support.servers import RedisServer, ServerProcess, free_port
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.smoke
-
 FOR_EVER = 3600
 
 URLS = {
@@ -87,6 +85,7 @@ def with_tls(kind: str, server: RedisServer) -> str:
     return URLS[kind].format(*(f"127.0.0.1:{port}" for port in ports)).replace("redis", "rediss")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", URLS)
 def test_a_closed_port_fails_immediately(
     kind: str, assert_told: Callable[[str, str], None]
@@ -129,6 +128,7 @@ def web_server() -> Iterator[str]:
         thread.join()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("scheme", "words"),
     [
@@ -142,6 +142,7 @@ def test_a_web_server_is_reported_as_the_wrong_kind_of_server(
     assert_told(f"{scheme}://{web_server}", words)
 
 
+@pytest.mark.smoke
 def test_a_scheme_that_does_not_match_the_server_is_reported(
     server: RedisServer, etcd_server: EtcdServer, assert_told: Callable[[str, str], None]
 ) -> None:
@@ -180,6 +181,7 @@ def test_calls_that_are_shorter_than_a_handshake_learn_that_the_server_lacks_tls
     eventually(is_told)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster", "quorum"])
 def test_the_doctor_finds_out_that_a_server_lacks_tls(
     kind: str, server: RedisServer, capsys: pytest.CaptureFixture[str]
@@ -188,6 +190,7 @@ def test_the_doctor_finds_out_that_a_server_lacks_tls(
     assert "this port does not use TLS: use redis://" in capsys.readouterr().err
 
 
+@pytest.mark.smoke
 def test_a_plain_connection_to_a_single_node_cluster_is_rejected(
     own_server: NewRedis, connect: Connect, assert_told: Callable[[str, str], None]
 ) -> None:
@@ -228,6 +231,7 @@ def test_all_concurrent_acquires_get_the_connection_error(kind: str, connect: Co
         assert isinstance(error, fencedlock.BackendUnavailableError)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("command", ["ls", "doctor", "demo", "run x"])
 def test_cli_commands_report_an_unusable_url(
     command: str, capfd: pytest.CaptureFixture[str]
@@ -243,6 +247,7 @@ def test_cli_commands_report_an_unusable_url(
 # --- cases in which the client retries or succeeds
 
 
+@pytest.mark.smoke
 def test_a_quorum_needs_only_a_majority_of_reachable_addresses(
     own_server: NewRedis, connect: Connect
 ) -> None:
@@ -262,6 +267,7 @@ def test_a_quorum_needs_only_a_majority_of_reachable_addresses(
     back.join()
 
 
+@pytest.mark.smoke
 def test_etcd_needs_only_one_reachable_endpoint(
     etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
@@ -305,6 +311,7 @@ def test_a_forked_child_remembers_that_the_server_was_reached(
     assert os.waitpid(pid, 0)[1] == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("command", [b"HELLO", b"TIME"])
 @pytest.mark.parametrize("reaction", [b"-ERR unknown command\r\n", b"-NOPERM no\r\n", HOLD_AND_CUT])
 def test_acquire_works_through_a_proxy_that_rejects_a_probe(

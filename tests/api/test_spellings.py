@@ -13,8 +13,6 @@ import fencedlock
 from fencedlock.testing import _needs, one_of
 from tests.support.fixture_types import Connect, ServerOf
 
-pytestmark = pytest.mark.smoke
-
 
 class Name(str, enum.Enum):  # noqa: UP042 - unlike a StrEnum, it is formatted as Name.SHOP
     SHOP = "shop"
@@ -46,6 +44,7 @@ def test_a_subclass_of_str_names_the_same_lock_in_the_same_namespace(
     assert __name__.encode() not in pickle.dumps(lock)
 
 
+@pytest.mark.smoke
 @like_shop
 def test_a_subclass_of_str_gives_the_same_tokens(shop: str, connect: Connect) -> None:
     assert type(fencedlock.FencingToken(shop, 1).lock) is str
@@ -58,6 +57,7 @@ def test_a_subclass_of_str_gives_the_same_tokens(shop: str, connect: Connect) ->
     assert taken.lock == "shop#slot0"
 
 
+@pytest.mark.smoke
 @like_shop
 def test_a_subclass_of_str_names_the_same_resource_of_tests(
     shop: str, monkeypatch: pytest.MonkeyPatch
@@ -85,6 +85,7 @@ Source = Callable[[str, pytest.MonkeyPatch], object]
 every_source = pytest.mark.parametrize("source", [as_argument, in_url, in_environment])
 
 
+@pytest.mark.smoke
 @every_source
 @pytest.mark.parametrize(
     "namespace", ['"shop"', "'shop'", "\u201cshop\u201d", " shop", "shop\xa0", "\ufeffshop", " "]
@@ -97,6 +98,7 @@ def test_a_namespace_with_outer_quotes_or_blanks_is_refused(
     assert repr(namespace) in str(caught.value)
 
 
+@pytest.mark.smoke
 @every_source
 def test_an_empty_namespace_is_refused(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="empty"):
@@ -119,6 +121,7 @@ def test_a_comment_or_a_variable_is_refused_only_in_the_environment(
         in_environment(namespace, monkeypatch)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "variable", ["FENCEDLOCK_NAMESPCE", "FENCED_LOCK_NAMESPACE", "fencelock_namespace"]
 )
@@ -131,18 +134,21 @@ def test_a_misspelled_namespace_variable_is_refused(
     assert in_environment("shop", monkeypatch)
 
 
+@pytest.mark.smoke
 def test_a_mistake_in_an_overridden_variable_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "")
     assert as_argument("shop", monkeypatch)
     assert in_url("shop", monkeypatch)
 
 
+@pytest.mark.smoke
 def test_other_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in ("FENCEDLOCK_NAMESPACE_OLD", "FENCEDLOCK_NAME", "FENCEDLOCK_SERVICE_PORT"):
         monkeypatch.setenv(variable, "x")
     assert fencedlock.connect("memory://")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("url", ['"redis://:s3cr3t@127.0.0.1:1/0"', " 'embedded://'\n"])
 def test_a_url_in_quotes_is_refused(url: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="remove the quotes") as caught:

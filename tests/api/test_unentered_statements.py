@@ -9,8 +9,6 @@ import pytest
 import fencedlock
 from fencedlock import asyncio as tasks
 
-pytestmark = pytest.mark.smoke
-
 STATEMENTS = {
     "within": lambda: fencedlock.RLock("job").within(5),
     "within of a read lock": lambda: fencedlock.RWLock("job").read.within(5),

@@ -20,8 +20,6 @@ from tests.support.fixture_types import Connect
 from tests.support.generated_inputs import examples
 from tests.support.servers import LockServer
 
-pytestmark = pytest.mark.smoke
-
 TIMES = int(os.environ.get("FENCEDLOCK_EXAMPLES", examples(200)))
 LATEST_SECONDS = 5.0
 """The next waiter's timeout. A leaked hold would block that waiter for the TTL of 10 s."""
@@ -144,6 +142,7 @@ CASES: list[Callable[[Scene], Awaitable[None]]] = [
 ]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("cls", [Lock, FairLock, RLock])
 def test_cancellation_leaves_no_holder_or_waiter_behind(
@@ -205,6 +204,7 @@ def test_a_cancelling_context_manager_can_be_used_only_once(
     asyncio.run(main())
 
 
+@pytest.mark.smoke
 def test_cancelling_cancels_the_block_when_the_lock_is_lost(
     client: fencedlock.Client, name: str
 ) -> None:

@@ -13,8 +13,6 @@ from fencedlock import asyncio as aio
 from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer
 
-pytestmark = pytest.mark.smoke
-
 NO_TASK = r"can't acquire lock '.*', because asyncio.current_task\(\) does not return"
 
 

@@ -70,7 +70,6 @@ def test_a_killed_waiter_delays_nobody(
     assert time.monotonic() - released < backend.dead_waiter_seconds + PROMPT_SECONDS
 
 
-@pytest.mark.smoke
 def test_a_killed_holder_delays_by_its_remaining_lease(
     backend: LockServer, client: fencedlock.Client, kind: str, contender: NewContender, name: str
 ) -> None:
@@ -85,6 +84,7 @@ def test_a_killed_holder_delays_by_its_remaining_lease(
     assert next_one.ask("abandoned", name) is True
 
 
+@pytest.mark.smoke
 def test_a_killed_holder_delays_by_its_own_ttl_not_the_waiters_ttl(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 import fencedlock
 from tests.support.waiting import is_free
 
-pytestmark = [pytest.mark.smoke, pytest.mark.server_independent]
+pytestmark = pytest.mark.server_independent
 
 
 @pytest.fixture(params=["concurrent.futures", "twisted"])

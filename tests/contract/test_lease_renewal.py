@@ -12,7 +12,6 @@ from tests.support.fixture_types import Connect
 from tests.support.proxy import LOSE, LOSE_REPLY
 
 
-@pytest.mark.smoke
 def test_a_shorter_ttl_applies_even_if_the_response_is_lost(
     remote: fencedlock.Client, client: fencedlock.Client, wire: Any, name: str
 ) -> None:

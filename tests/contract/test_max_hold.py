@@ -51,6 +51,7 @@ class TestMaxHoldDoesNotEndEarly:
             eventually(lambda: failed_at)
             wait_until_the_lease_reaches(begun + 7, lock._handle.own_hold())
 
+    @pytest.mark.smoke
     @pytest.mark.server_independent
     def test_after_a_failed_request_for_a_longer_lease(
         self, client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
@@ -139,6 +140,7 @@ class TestMaxHold:
         with pytest.raises(fencedlock.LockLostError):
             lock.release()
 
+    @pytest.mark.smoke
     def test_the_time_limit_also_applies_after_a_hand_off(
         self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
     ) -> None:

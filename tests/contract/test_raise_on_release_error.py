@@ -14,8 +14,6 @@ from fencedlock import Client, ConfigurationError, LockLostError
 from fencedlock._core.capabilities import Feature
 from fencedlock.testing import lose
 
-pytestmark = pytest.mark.smoke
-
 Make = Callable[..., Any]
 
 KINDS: dict[str, Make] = {

@@ -15,14 +15,13 @@ from tests.contract.contract_helpers import SHARED_LOCK_SERVER_KINDS, Queue
 from tests.support import contenders
 from tests.support.waiting import is_free
 
-pytestmark = pytest.mark.smoke
-
 
 @pytest.fixture(params=SHARED_LOCK_SERVER_KINDS)
 def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
+@pytest.mark.smoke
 def test_readers_enter_together_up_to_the_next_writer(
     client: Client, name: str, queued: Queue
 ) -> None:
@@ -42,6 +41,7 @@ def test_readers_enter_together_up_to_the_next_writer(
     assert writer < one == two < last_writer < last
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("side", ["read", "write"])
 def test_each_side_is_locked_only_while_it_is_held(side, client, connect, backend, name):
     other = connect(backend.url)
@@ -57,6 +57,7 @@ def test_each_side_is_locked_only_while_it_is_held(side, client, connect, backen
             assert asyncio.run(ask_as_task(fencedlock.asyncio.RWLock(name, client=each))) == held
 
 
+@pytest.mark.smoke
 def test_downgrade_goes_ahead_of_a_waiting_writer(client: Client, name: str, queued: Queue) -> None:
     rw = fencedlock.RWLock(name, client=client)
     with rw.write as token:
@@ -67,6 +68,7 @@ def test_downgrade_goes_ahead_of_a_waiting_writer(client: Client, name: str, que
     assert is_free(client, name)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("server_kind", ["memory"])
 def test_a_nested_writer_cannot_downgrade(client: Client, name: str) -> None:
     rw = fencedlock.RWLock(name, client=client)

@@ -92,7 +92,6 @@ def script(tmp_path: Path, server: RedisServer, name: str) -> Script:
     return Script(tmp_path, server.url, name)
 
 
-@pytest.mark.smoke
 @every_method
 def test_a_worker_uses_the_namespace_of_its_parent(method: str, script: Script) -> None:
     main = """

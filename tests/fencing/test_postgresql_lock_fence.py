@@ -29,8 +29,6 @@ from tests.support.contenders import visit
 from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.smoke
-
 if TYPE_CHECKING:
     import psycopg
 else:
@@ -65,6 +63,7 @@ def shop(backend: PostgreSQLLockServer, level: str) -> Iterator[Shop]:
 # --- the guarantee
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("ending", ["expired", "released"])
 def test_the_next_holder_waits_for_the_commit_and_reads_the_write(shop: Shop, ending: str) -> None:
     db = shop.checked()
@@ -133,6 +132,7 @@ def test_a_hold_that_has_ended_is_refused_without_a_next_holder(shop: Shop, endi
     assert caught.value.stored is None
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("ending", ["expired", "released"])
 def test_a_check_waits_for_an_uncommitted_grant_and_is_refused(shop: Shop, ending: str) -> None:
     db = shop.begin()
@@ -269,6 +269,7 @@ def test_attaching_waits_for_a_check_that_is_reading_the_lock(shop: Shop) -> Non
 # --- edge cases
 
 
+@pytest.mark.smoke
 def test_protect_refuses_a_write_after_the_check_was_rolled_back(shop: Shop) -> None:
     shop.fence.protect(shop.admin, shop.name)
     db = shop.begin()
@@ -294,6 +295,7 @@ def test_a_check_in_a_released_savepoint_still_blocks_the_next_holder(shop: Shop
     assert not shop.next.acquire(blocking=False)
 
 
+@pytest.mark.smoke
 def test_beginning_before_acquire_fails_only_above_read_committed(shop: Shop) -> None:
     shop.lock.release()
     first, second = shop.begin(), shop.begin()
@@ -328,6 +330,7 @@ def test_a_checked_transaction_reacquires_ahead_of_waiters(shop: Shop) -> None:
     assert waiter.result()
 
 
+@pytest.mark.smoke
 @only_directly
 @pytest.mark.parametrize("level", [READ_COMMITTED])
 @pytest.mark.parametrize("kind", ["RLock", "FairLock", "Semaphore"])

@@ -18,8 +18,6 @@ from tests.support.fixture_types import NewRedis
 from tests.support.servers import RedisServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.smoke
-
 DAY_MS = 24 * 3600 * 1000
 
 
@@ -65,6 +63,7 @@ class TestWrites:
         with pytest.raises(StaleTokenError):
             fence.set(data, FencingToken(lock, highest - 1), lock, "y")
 
+    @pytest.mark.smoke
     def test_set_hset_and_delete_write_unless_the_token_is_stale(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -83,6 +82,7 @@ class TestWrites:
         assert (data.get(lock), data.hget(f"{lock}/h", "a")) == ("x", "1")
         assert fence.delete(data, new, lock, f"{lock}/h", f"{lock}/none") == 2
 
+    @pytest.mark.smoke
     def test_an_oversized_hset_and_an_empty_delete_are_rejected(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -91,6 +91,7 @@ class TestWrites:
         with pytest.raises(ValueError, match="values"):
             fence.delete(data, FencingToken(lock, 5))
 
+    @pytest.mark.smoke
     def test_a_resource_rejects_the_tokens_of_another_lock(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -114,6 +115,7 @@ class TestWrites:
             fence.set(data, FencingToken(lock, 5), lock, "x")
             assert int(data.pttl(key)) > then_ms
 
+    @pytest.mark.smoke
     def test_the_fence_key_never_expires_with_ttl_none(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -122,11 +124,13 @@ class TestWrites:
         for_ever.set(data, FencingToken(lock, 5), lock, "x")
         assert data.pttl(for_ever.key(lock)) == -1
 
+    @pytest.mark.smoke
     @pytest.mark.parametrize("wrong", [0.5, -1, True, "7", float("nan")])
     def test_an_invalid_fence_ttl_is_rejected(self, wrong: Any) -> None:
         with pytest.raises(ConfigurationError, match="ttl"):
             RedisFence(ttl=wrong)
 
+    @pytest.mark.smoke
     def test_a_client_or_token_of_the_wrong_type_is_rejected(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -137,6 +141,7 @@ class TestWrites:
                 fence.set(wrong, FencingToken(lock, 5), lock, "x")
         assert repr(fence).startswith("RedisFence('fences/")
 
+    @pytest.mark.smoke
     def test_clients_with_different_encodings_share_one_fence(
         self, backend: RedisServer, fence: RedisFence, lock: str
     ) -> None:
@@ -154,6 +159,7 @@ class TestWrites:
             ):
                 fence.check(pipeline, FencingToken("other", 9), name)
 
+    @pytest.mark.smoke
     @pytest.mark.parametrize("wrong", [0, -1, "5", True], ids=repr)
     def test_set_rejects_an_invalid_expiry(
         self, data: redis.Redis, fence: RedisFence, lock: str, wrong: Any
@@ -189,6 +195,7 @@ class TestScripts:
             script(data, FencingToken(lock, 4), [lock])
         assert data.get(lock) == "1"
 
+    @pytest.mark.smoke
     def test_script_errors_keep_their_messages_and_line_numbers(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -234,6 +241,7 @@ class TestMulti:
             pipeline.set(token.lock, balance + 1)
             pipeline.execute()
 
+    @pytest.mark.smoke
     def test_a_transaction_writes_unless_the_token_is_stale(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -243,6 +251,7 @@ class TestMulti:
             self.transfer(data, fence, FencingToken(lock, 5))
         assert data.get(lock) == "3"
 
+    @pytest.mark.smoke
     def test_check_stores_the_token_without_execute(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -298,6 +307,7 @@ class TestMulti:
             pipeline.execute()
         assert data.get(f"{lock}/2") is None
 
+    @pytest.mark.smoke
     def test_check_requires_an_unused_sync_transaction_pipeline(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -369,6 +379,7 @@ def test_in_a_cluster_the_resource_is_the_hash_tag(own_server: NewRedis) -> None
         assert cluster.get("{accounts/a}:balance") == "2"
 
 
+@pytest.mark.smoke
 def test_a_fence_does_not_write_into_the_key_of_a_lock(
     data: redis.Redis, backend: RedisServer, connect: Callable[..., Any], name: str
 ) -> None:

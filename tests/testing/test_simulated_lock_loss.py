@@ -14,6 +14,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
+@pytest.mark.smoke
 def test_lose_calls_on_lost_and_hold_elsewhere_blocks_acquire(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -32,6 +33,7 @@ def test_lose_calls_on_lost_and_hold_elsewhere_blocks_acquire(
             lose(name)
 
 
+@pytest.mark.smoke
 def test_hold_elsewhere_and_lose_accept_other_lock_types(
     client: fencedlock.Client, name: str
 ) -> None:

@@ -16,8 +16,6 @@ from fencedlock._transport.retries import (
 from fencedlock._transport.stalls import TURNS_PER_REQUEST, Attempt, Stalls
 from fencedlock.errors import BackendUnavailableError
 
-pytestmark = pytest.mark.smoke
-
 OUTAGE_SECONDS = 5.0
 
 

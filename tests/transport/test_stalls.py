@@ -93,7 +93,6 @@ def test_a_timeout_names_a_blocked_event_loop(client: fencedlock.Client, name: s
         asyncio.run(main())
 
 
-@pytest.mark.smoke
 class TestExplanation:
     @staticmethod
     def explained(stalls: Stalls, error: BackendUnavailableError, server: Server) -> str:
@@ -129,10 +128,12 @@ class TestExplanation:
         assert ("overloaded" in text) is blames_process
         assert has_reason(error, "stall") is not is_outage
 
+    @pytest.mark.smoke
     @pytest.mark.parametrize("load", [Load(True, 1.0, 2), Load(True, 1.0, 200)])
     def test_a_greenlet_is_a_possible_cause_of_a_pause(self, load: Load) -> None:
         assert "greenlet" in str(Pause(3, 0, load))
 
+    @pytest.mark.smoke
     def test_a_pause_explains_a_timeout_but_no_other_error(self) -> None:
         stalls = Stalls()
         stalls.heartbeat_sleeps(-3)
@@ -141,6 +142,7 @@ class TestExplanation:
         refused = BackendUnavailableError("refused")
         assert self.explained(stalls, refused, Server.UNKNOWN) == "refused"
 
+    @pytest.mark.smoke
     def test_a_pause_does_not_hide_an_outage_that_began_earlier(self) -> None:
         stalls = Stalls()
         stalls.heartbeat_sleeps(-3)

@@ -17,8 +17,6 @@ from fencedlock._transport.retries import (
 )
 from fencedlock._transport.stalls import Attempt, Server, Stalls
 
-pytestmark = pytest.mark.smoke
-
 TIMEOUT_SECONDS = 1.0
 OUTAGE_SECONDS = 30.0
 USUAL_SECONDS = 5.0
@@ -89,6 +87,7 @@ def test_a_queued_call_outlasts_the_grace_only_if_it_waits_for_the_cpu(
     assert Caller(process, monkeypatch).wait() == pytest.approx(late_seconds, abs=0.11)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("process", "is_blamed"), [(Process(other_cores=1), False), (Process(own_cores=1), True)]
 )

@@ -37,6 +37,7 @@ def test_the_template_of_a_release_gives_the_bytes_of_its_builder(name, texts, n
     assert serialize(lock._usual_release, texts, numbers) == built
 
 
+@pytest.mark.smoke
 def test_a_usual_release_is_the_general_release(backend: EtcdServer, connect: Connect, name: str):
     client = connect(backend.url)
     usual_release = lock.EtcdLock.usual_release
@@ -60,6 +61,7 @@ def test_a_usual_release_is_the_general_release(backend: EtcdServer, connect: Co
     assert [usual == general for usual, general in pairs] == [True] * len(locks)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("state", ["idle", "abandoned", "raised", "busy"])
 def test_only_the_grant_of_an_idle_lock_is_read_without_its_queue(
     state: str, backend: EtcdServer, connect: Connect, name: str

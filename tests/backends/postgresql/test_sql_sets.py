@@ -91,6 +91,7 @@ def test_a_set_grants_nothing_past_a_checked_transaction(service):
         assert results(service.together(*tries)) == [True, True, True, False]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("limit", "runs_beside_another"), [(None, True), (3, False)])
 def test_only_a_busy_process_without_a_limit_gets_a_further_connection(
     limit, runs_beside_another, new_service, monkeypatch
@@ -107,6 +108,7 @@ def test_only_a_busy_process_without_a_limit_gets_a_further_connection(
     assert len(pool_of(service.client)._connections()) == (3 if runs_beside_another else 1)
 
 
+@pytest.mark.smoke
 def test_a_busy_process_leaves_a_connection_for_renewals_if_the_server_has_no_more(
     new_service, monkeypatch
 ):

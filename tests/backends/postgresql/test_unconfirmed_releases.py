@@ -82,7 +82,6 @@ def resume(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 # --- without faults
 
 
-@pytest.mark.smoke
 @pytest.mark.usefixtures("resume")
 def test_the_next_grant_confirms_a_release(database: Database, connect: Connect) -> None:
     client = connect(database.url(), **PATIENT)
@@ -100,7 +99,6 @@ def test_without_durability_no_release_is_confirmed(database: Database, connect:
     assert not pending(client)
 
 
-@pytest.mark.smoke
 def test_one_request_confirms_many_releases(
     postgresql: PostgreSQLLockServer, connect: Connect, name: str, resume: Callable[[], None]
 ) -> None:

@@ -49,7 +49,6 @@ def test_cancel_ends_a_blocking_acquire_immediately(
     assert server.leftovers(name) == set()
 
 
-@pytest.mark.smoke
 def test_a_cancellation_keeps_no_acquisition_that_has_ended(connect: Connect, name: str) -> None:
     """A service passes one object to all of its calls, so each kept one would leak memory."""
     lock = fencedlock.Lock(name, client=connect("memory://"))

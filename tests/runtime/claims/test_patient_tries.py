@@ -79,6 +79,7 @@ def test_an_explicit_timeout_fails_in_a_pause(call, own_server, connect):
         call(client, timeout=0)
 
 
+@pytest.mark.smoke
 def test_a_job_that_is_running_is_skipped_in_a_pause(call, own_server, connect, caplog):
     caplog.set_level(logging.INFO, "fencedlock")
     server = own_server()
@@ -173,6 +174,7 @@ def test_a_job_that_waits_through_an_outage_lets_the_holder_reclaim_first(
     held.release()
 
 
+@pytest.mark.smoke
 def test_closing_the_client_ends_the_wait(call, connect, caplog):
     client = connect(f"redis://127.0.0.1:{free_port()}", outage_timeout=FOREVER)
     with ThreadPoolExecutor(1) as thread:
@@ -193,6 +195,7 @@ def test_a_command_in_a_pause_skips_if_a_later_name_is_held(own_server, connect,
     held.release()
 
 
+@pytest.mark.smoke
 def test_a_job_sees_its_holder_as_soon_as_the_server_is_back(
     own_server, connect, monkeypatch, caplog
 ):

@@ -16,8 +16,6 @@ from tests.support.fixture_types import Connect
 from tests.support.interrupts import exit_of_statement
 from tests.support.waiting import collect_garbage, eventually, wait_for_heartbeat
 
-pytestmark = pytest.mark.smoke
-
 MANAGERS: dict[str, Callable[[Client, str], Any]] = {
     "RLock": lambda client, name: fencedlock.RLock(name, client=client),
     "Lock": lambda client, name: fencedlock.Lock(name, client=client),
@@ -63,6 +61,7 @@ def test_a_dropped_exit_method_keeps_the_lock(manager: Any, client: Client, name
     assert_held_until_exit(manager, client, name)
 
 
+@pytest.mark.smoke
 def test_a_failed_enter_does_not_release_another_lock_entered_inside(
     manager: Any, client: Client, name: str
 ) -> None:
@@ -116,6 +115,7 @@ def test_the_release_at_exit_is_logged(
     assert f"{name!r} is being released, because the process is exiting" in caplog.text
 
 
+@pytest.mark.smoke
 def test_the_release_after_an_interrupted_detach_is_logged(
     client: Client, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

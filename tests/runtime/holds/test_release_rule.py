@@ -192,7 +192,6 @@ def test_a_quorum_reports_no_loss_if_its_next_acquisition_has_completed_the_rele
     assert lost_count(client) == 0
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["memory", "redis", "etcd", "postgresql"])
 def test_a_release_that_the_heartbeat_repeats_after_an_interrupt_is_not_reported_as_a_loss(
     kind: str, server_of: ServerOf, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch

@@ -94,7 +94,6 @@ def test_on_lost_gets_only_the_name_of_a_garbage_collected_lock(
     assert not hasattr(told[0], "acquire")
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("owner", ["thread", "task", "task whose handle is gone"])
 def test_an_async_on_lost_callback_of_a_client_is_awaited(

@@ -30,8 +30,6 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.smoke
-
 server = helpers.server  # runs a test once on each family of servers
 
 FILES = {
@@ -147,6 +145,7 @@ def test_close_at_any_line_leaves_no_holder_or_waiter_on_postgresql(
     )
 
 
+@pytest.mark.smoke
 def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
     backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +171,7 @@ def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
     assert not connect(backend.url).inspect(name).locked
 
 
+@pytest.mark.smoke
 def test_close_cancels_waiters_and_refuses_new_work(
     server: LockServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
@@ -257,6 +257,7 @@ def test_close_cancels_an_acquire_that_was_just_granted(
         pass
 
 
+@pytest.mark.smoke
 def test_close_before_renewals_are_scheduled_leaves_the_lock_free(
     server: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -307,6 +308,7 @@ def test_close_during_the_first_request_leaves_the_lock_free(
     assert [info.name for info in other.locks(f"{name}/")] == []
 
 
+@pytest.mark.smoke
 def test_async_with_closes_the_client_after_an_error(connect: Connect, name: str) -> None:
     client, other = connect("memory://"), connect("memory://")
     lock = fencedlock.asyncio.RLock(name, client=client)

@@ -156,7 +156,6 @@ def test_unpickled_locks_share_a_client_that_survives_their_collection(
     again.close()
 
 
-@pytest.mark.smoke
 def test_a_running_task_keeps_no_hold_that_it_has_released(connect: Connect, name: str) -> None:
     """A worker's task may run as long as its process, so each kept hold would leak memory."""
     lock = fencedlock.asyncio.RLock(name, client=connect("memory://"))

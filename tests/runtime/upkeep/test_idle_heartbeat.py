@@ -19,7 +19,6 @@ def waits_only_for_mail(client: fencedlock.Client) -> bool:
     return sys._current_frames()[thread.ident].f_code.co_qualname == "Scheduler.sleep"
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 def test_an_idle_heartbeat_sleeps_until_the_next_lock(client: fencedlock.Client, name: str) -> None:
     client._state.scheduler.start()
