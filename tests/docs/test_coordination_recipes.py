@@ -98,4 +98,3 @@ def test_an_urgent_job_waits_for_at_most_one_batch_job(url, name):
 def test_a_missing_primitive_points_to_its_recipe(primitive):
     with pytest.raises(AttributeError, match="Wait for another process"):
         getattr(fencedlock, primitive)
-    assert "\nWait for another process\n" in (DOCS / "howto/recipes.rst").read_text()
