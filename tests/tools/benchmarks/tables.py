@@ -55,6 +55,13 @@ def ratio(values: Sequence[float], base: Sequence[float]) -> str:
     return f"{median:.{digits}f} ({min(quotients):.{digits}f}-{max(quotients):.{digits}f})"
 
 
+def ratio_of_medians(values: Sequence[float], base: Sequence[float]) -> str:
+    """Like :func:`ratio`, but begin with what a reader gets who divides two published figures."""
+    _, _, extremes = ratio(values, base).partition(" ")
+    quotient = statistics.median(values) / statistics.median(base)
+    return f"{quotient:.2f} {extremes}" if extremes else "reference"
+
+
 def median_cell(values: list[float]) -> str:
     value = statistics.median(values)
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
