@@ -12,7 +12,8 @@ from fencedlock._backends.etcd import joining, lock
 from fencedlock._backends.etcd.claim_state import own_entry
 from fencedlock._backends.etcd.grants import follows_abandoned_hold
 from fencedlock._backends.etcd.keys import lock_keys
-from fencedlock._backends.etcd.transport.templates import serialize
+from fencedlock._backends.etcd.transport.messages import messages, put
+from fencedlock._backends.etcd.transport.templates import nested, serialize
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 
@@ -38,6 +39,15 @@ def test_the_template_of_a_release_gives_the_bytes_of_its_builder(name, texts, n
 
 
 @pytest.mark.smoke
+@settings(deadline=None, derandomize=True)
+@given(st.lists(st.tuples(TEXTS, TEXTS, NUMBERS), min_size=1, max_size=4))
+def test_nested_transactions_have_the_bytes_that_protobuf_gives_them(writes):
+    classes = messages()
+    parts = [classes.TxnRequest(success=[put(*each)]) for each in writes]
+    whole = classes.TxnRequest(success=[classes.RequestOp(request_txn=each) for each in parts])
+    assert nested(parts) == whole.SerializeToString()
+
+
 def test_a_usual_release_is_the_general_release(backend: EtcdServer, connect: Connect, name: str):
     client = connect(backend.url)
     usual_release = lock.EtcdLock.usual_release

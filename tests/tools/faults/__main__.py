@@ -195,6 +195,9 @@ def _plan_for(
             print(f"without {nemesis.name}: {reason}")
     if names or options.slow_links:
         wanted = names.split(",")
+        known = [nemesis.name for nemesis in first.known_nemeses(is_planned=options.planned)]
+        if unknown := set(wanted) - {"", "all", *known}:
+            raise SystemExit(f"no such nemesis: {', '.join(sorted(unknown))}")
         chosen = tuple(nemesis for nemesis in possible if nemesis.name in wanted)
         if wanted == ["all"]:
             chosen = together(possible, random.Random(options.seed))

@@ -61,6 +61,7 @@ class OperationResponse(Protocol):
 
     response_range: NestedRange
     response_txn: TxnResponse
+    """Its header is not parsed, because etcd leaves it empty."""
 
     def HasField(self, name: str, /) -> bool:  # noqa: N802 - protobuf's name
         """Return True if the field is set."""

@@ -4,7 +4,7 @@ The layout of a message depends only on the sizes of its values. A *template* is
 message with blanks for those values, so filling it gives the same bytes as building the message.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from operator import itemgetter
 from typing import NamedTuple
@@ -33,6 +33,16 @@ def serialize(
     return Serialized(pattern % in_order(values))
 
 
+def nested(transactions: Iterable[Message]) -> Serialized:
+    """Return the transaction that runs these. Protobuf merges messages that follow each other."""
+    parts = [serialize(_nesting, (each.SerializeToString(),), ()) for each in transactions]
+    return Serialized(b"".join(parts))
+
+
+def _nesting(transaction: bytes) -> Message:
+    return messages().NestingRequest(success=[messages().NestingOp(request_txn=transaction)])
+
+
 @lru_cache(256)  # The same leases and revisions are in many requests.
 def _encoded(number: int) -> bytes:
     """Return a number as protobuf writes it after the field's tag. That is nothing for 0."""
@@ -41,7 +51,7 @@ def _encoded(number: int) -> bytes:
 
 class _Template(NamedTuple):
     pattern: bytes
-    in_order: Callable[[list[bytes]], tuple[bytes, ...]]
+    in_order: Callable[[list[bytes]], object]
     """Selects the value for each blank."""
 
 
