@@ -127,3 +127,10 @@ def test_tokens_of_random_readers_and_writers_match_the_model(actor: NewActor, n
     assert len(tokens) > 5
     for each in locks:
         each.client.close()
+
+
+@pytest.mark.smoke
+def test_the_issued_token_of_a_semaphore_is_that_of_its_latest_holder(client, name):
+    semaphore = fencedlock.Semaphore(name, 2, client=client)
+    with semaphore.permit(), semaphore.permit() as latest:
+        assert client.inspect(name).issued == int(latest.token)

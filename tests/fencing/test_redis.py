@@ -43,6 +43,7 @@ def lock(name: str) -> str:
 
 
 class TestWrites:
+    @pytest.mark.smoke
     def test_set_accepts_equal_or_higher_tokens_and_rejects_lower_tokens(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:

@@ -68,3 +68,13 @@ def test_a_loss_before_the_commit_rolls_back(db, client, name):
         write(db)
         lose(name)
     assert committed(db) == 0
+
+
+def test_a_nested_block_that_raises_is_undone_alone(db, client, name):
+    lock = fencedlock.RLock(name, client=client)
+    with FENCE.transaction(db, lock):
+        write(db)
+        with pytest.raises(KeyError), FENCE.transaction(db, lock):
+            write(db)
+            raise KeyError
+    assert committed(db) == 1
