@@ -431,9 +431,10 @@ def test_a_member_that_is_stuck_in_a_handler_does_not_block_the_backlog(
         joined.append(worker.result(PATIENCE_SECONDS))
 
     with fencedlock.Lock(f"{stage.name}/busy", client=stage.other) as busy:
-        stage.pool.submit(
-            visit, fencedlock.RLock(busy.lock, client=stage.client)
-        )  # now no claim skips its queue
+        # No claim skips its queue if the name has had rivals, and the client has another claim.
+        entry = stage.client._state.entry(stage.name)
+        entry._has_had_rivals = True
+        stage.pool.submit(visit, fencedlock.RLock(busy.lock, client=stage.client))
         eventually(lambda: stage.other.inspect(busy.lock).waiters)
         theirs.acquire()
         _interrupt_first_sleep(monkeypatch, join_a_worker)

@@ -209,11 +209,8 @@ def test_close_cancels_waiters_and_refuses_new_work(
     ):
         with pytest.raises(fencedlock.ConfigurationError, match="closed"):
             use()
-    assert not [
-        thread
-        for thread in threading.enumerate()
-        if thread.name.startswith("fencedlock") and thread in _threads_of(leaving)
-    ]
+    # The heartbeat records the end of its client just before its own.
+    eventually(lambda: not set(threading.enumerate()) & set(_threads_of(leaving)))
 
 
 def _threads_of(client: fencedlock.Client) -> list[threading.Thread | None]:
