@@ -16,7 +16,12 @@ from fencedlock._backends.etcd.group_commit import Member
 from fencedlock._backends.etcd.keys import LockKeys, keys_under
 from fencedlock._backends.etcd.leasing.waiter_leases import WaiterLease
 from fencedlock._backends.etcd.queueing import QueueRequests, read_lock, transaction
-from fencedlock._backends.etcd.transport.message_types import Operation, TxnRequest, TxnResponse
+from fencedlock._backends.etcd.transport.message_types import (
+    Compare,
+    Operation,
+    TxnRequest,
+    TxnResponse,
+)
 from fencedlock._backends.etcd.transport.messages import (
     created_at,
     none_created_since,
@@ -50,7 +55,8 @@ class Join(Member):
     ) -> None:
         self._requests = requests
         self._claim = claim
-        self._state = state = claim_state_of(claim)
+        state = claim_state_of(claim)
+        self._state = state
         self._at_least = requests.session.highest_revision
         keys = requests.keys
         client = requests.session.client
@@ -72,12 +78,11 @@ class Join(Member):
         plan = plan_for(entry, queue, queue.admitted(entry))
         value = holding_value(claim, plan.allocation)
         marks = marks_of(keys, value)
-        enter_or_append = when(
-            [none_created_since(queue.revision, keys.queue, keys.queue_end), *plan.conditions],
-            grant_writes(state.key, value.encode(), state.lease.id, marks, mark_lease),
-            [put(state.key, waiting, waiting_lease)] if waiting else [],
-        )
-        request = _join(keys, client, state.key, self._at_least, enter_or_append)
+        grant = grant_writes(state.key, value.encode(), state.lease.id, marks, mark_lease)
+        is_last = none_created_since(queue.revision, keys.queue, keys.queue_end)
+        conditions = [is_last, *plan.conditions]
+        write = _enter_or_wait(conditions, grant, state.key, waiting, waiting_lease)
+        request = _join(keys, client, state.key, self._at_least, write)
         super().__init__(keys.queue, request)
 
     def begin(self) -> bool:
@@ -139,6 +144,13 @@ def newcomer(claim: Claim, queue: Queue) -> Entry:
     return Entry(claim_state_of(claim).key, revision, revision, 0, waiting_value(claim))
 
 
+def _enter_or_wait(
+    conditions: list[Compare], grant: list[Operation], key: bytes, waiting: bytes, lease: int
+) -> Operation:
+    """Return the operation that enters, or else writes the value ``waiting`` if there is one."""
+    return when(conditions, grant, [put(key, waiting, lease)] if waiting else [])
+
+
 def _join(
     keys: LockKeys, client: bytes, key: bytes, known_revision: int, write: Operation
 ) -> TxnRequest:
@@ -159,10 +171,8 @@ def _exclusive_join(
     waiting_lease: int,
 ) -> TxnRequest:
     keys = keys_under(prefix)
-    enter_or_append = when(
-        [none_created_since(0, keys.queue, keys.queue_end)],
-        grant_writes(key, holding, lease, [keys.mark], mark_lease),
-        [put(key, waiting, waiting_lease)] if waiting else [],
-    )
+    grant = grant_writes(key, holding, lease, [keys.mark], mark_lease)
+    is_empty = none_created_since(0, keys.queue, keys.queue_end)
+    write = _enter_or_wait([is_empty], grant, key, waiting, waiting_lease)
     # The condition adds 1 again, so the request has the number that was passed.
-    return _join(keys, client, key, next_revision - 1, enter_or_append)
+    return _join(keys, client, key, next_revision - 1, write)
