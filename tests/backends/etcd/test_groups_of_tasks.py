@@ -173,7 +173,7 @@ def test_the_grants_of_a_blocked_loop_expire(backend: EtcdServer, connect: Conne
 def test_a_group_whose_thread_could_not_start_is_never_sent(
     crowd: Crowd, backend: EtcdServer, sizes: list[int], monkeypatch: pytest.MonkeyPatch
 ):
-    """The executor keeps such a job, and the next thread that does start runs it."""
+    """Python's executor keeps such a job, and the next thread that does start would run it."""
     begin = loop_calls.EtcdLoopCalls._begin_group
 
     def without_threads(calls: Any, first: Any) -> Any:
