@@ -5,11 +5,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from queue import SimpleQueue
 
 import pytest
 
+import fencedlock
+from fencedlock._backends.memory import store
 from fencedlock._platform import interrupts as interrupts_module
 from fencedlock._platform.interrupts import Event, InterruptibleMutex, is_owned, make_mutex
 from tests.support.interrupts import Interrupt, TimeLimit, TwoInterrupts
@@ -166,3 +169,18 @@ def test_an_interrupted_event_wait_leaves_no_waiter() -> None:
             break
     assert number > 2
     event.set()
+
+
+def test_a_caller_blocks_on_the_store_of_memory_instead_of_polling(monkeypatch, name):
+    """Among busy threads, a caller that polled could miss a free lock for more than a second."""
+    pauses = []
+    monkeypatch.setattr(interrupts_module, "sleep", pauses.append)
+    with fencedlock.connect("memory://") as client, ThreadPoolExecutor(1) as thread:
+        lock = fencedlock.Lock(name, client=client)
+        with store._mutex:
+            acquiring = thread.submit(lock.acquire)
+            with pytest.raises(TimeoutError):
+                acquiring.result(0.2)
+            assert not pauses
+        assert acquiring.result(60)
+        lock.release()
