@@ -434,3 +434,11 @@ def test_an_old_snapshot_does_not_miss_a_change_of_the_kind(
         assert calls.acquire("new", 1, limit=1)[0] == "granted"
         with pytest.raises(psycopg.errors.SerializationFailure):
             db.execute(f"SELECT fencedlock.check_v1('k', {token})")
+
+
+@pytest.mark.parametrize(("permits", "limit"), [(1, 2), (READ, 0), (WRITE, 0)])
+def test_a_late_renewal_does_not_revive_an_expired_hold(permits, limit, calls: Calls) -> None:
+    _, _, grant, *_ = calls.acquire("late", permits, limit=limit, lease_us=SECOND_US)
+    assert calls.renew("late", grant, SECOND_US)[0] == "renewed"
+    calls.step_clock(SECOND_US)
+    assert calls.renew("late", grant)[0] == "lost"
