@@ -26,7 +26,7 @@ from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.state.callbacks import CallbackSource, CollectedLock, bind_in_thread
 from fencedlock._runtime.state.client_state import ClientState
 from fencedlock._transport.failures import REVIEW_WRITES, has_reason, is_timeout
-from fencedlock._transport.stalls import CAUSES_OF_PAUSES, SUSPICION
+from fencedlock._transport.stalls import CAUSES_OF_FREEZES, SUSPICION
 from fencedlock.errors import LockLostError, NotOwnedError
 
 LOG_SECONDS = 0.05
@@ -294,7 +294,7 @@ def why_not_renewed(state: ClientState, hold: Hold) -> str:
     seen = [hold.trouble, hold.failover, state.stalls.describe(due_at, interval)]
     # A silent server would have made a renewal time out long before the end of the lease.
     unseen = "no server error was seen, so this process may have been frozen or overloaded"
-    return "; also, ".join(filter(None, seen)) or f"{unseen}. {CAUSES_OF_PAUSES}"
+    return "; also, ".join(filter(None, seen)) or f"{unseen}. {CAUSES_OF_FREEZES}"
 
 
 # --- at risk, and safe again
