@@ -18,7 +18,6 @@ from tests.support.postgresql_servers import PostgreSQLLockServer
 from tests.support.proxy import HOLD
 from tests.support.waiting import eventually, is_free, reaches
 
-MAX_CONNECTIONS = 3
 CROWD = 1000
 
 
@@ -47,12 +46,13 @@ def ports_connected_to(port: int) -> set[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("locks", [1, CROWD])
+@pytest.mark.parametrize(("locks", "limit"), [(1, 3), (CROWD, 4)])
 @pytest.mark.parametrize("run", [in_threads, in_tasks])
 @pytest.mark.alone
-def test_a_thousand_waiters_share_three_connections(
-    run: Callable[..., list[Any]], locks: int, database: Database, connect: Connect
+def test_a_thousand_waiters_share_a_few_connections(
+    run: Callable[..., list[Any]], locks: int, limit: int, database: Database, connect: Connect
 ) -> None:
+    """Only the requests for many locks queue up, so that the client opens its fourth connection."""
     server = database.server
     # The holder uses the unix socket, so that only the client's connections are counted.
     holder = connect(database.url(host=str(server.socket_folder), application_name="holder"))
@@ -77,7 +77,7 @@ def test_a_thousand_waiters_share_three_connections(
             count_until(lambda: crowd.done() or waiting() == CROWD)
         count_until(crowd.done)
     assert len(crowd.result()) == CROWD
-    assert 2 <= max(counts) <= MAX_CONNECTIONS
+    assert 2 <= max(counts) <= limit
     client.close()
     eventually(lambda: not database.sessions())
 
