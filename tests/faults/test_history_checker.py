@@ -852,3 +852,26 @@ def test_only_a_lossy_failover_excuses_readers_with_two_tokens(permits, misses_c
         story.tell(at, f"a/{at}", NOTE, "share", **about)
         story.tell(5, f"a/{at}", NOTE, "share ends", **about, deadline=1000, lost=None)
     assert bool(list(rules.shared_locks(story.history(), BOUNDS))) is is_wrong
+
+
+@pytest.mark.parametrize(
+    ("begun", "misses_commits", "excused"),
+    [(2.5, True, True), (2.5, False, False), (5, True, False)],
+)
+def test_only_a_lossy_failover_excuses_a_forgotten_renewal(begun, misses_commits, excused):
+    story = Story()
+    tells_deadlines(story)
+    story.fault("kill-primary", begun, begun + 1, "*", misses_commits=misses_commits)
+    assert (not count(rules.deadlines, story.history())) is excused
+
+
+@pytest.mark.parametrize(
+    ("bounds", "is_new", "excused"),
+    [(SLOW_LINKS, True, True), (SLOW_LINKS, False, False), (BOUNDS, True, False)],
+)
+def test_only_a_new_client_on_a_slow_link_may_be_overtaken(bounds, is_new, excused):
+    story = Story()
+    if not is_new:
+        story.hold("b/1", -3, -2, -1, token=0)
+    tells_fairness(story)
+    assert (not list(rules.fairness(story.history(), bounds))) is excused

@@ -475,6 +475,7 @@ class Run:
         if doomed is not None:
             self._recorder.write("run", NOTE, "killed", process=doomed.process)
             doomed.kill()
+        killed_at = now_seconds()
         since = now_seconds() - PROBED_WINDOWS * new_names.WINDOW_SECONDS
         names = [*self.names, *self.schedule.names_from(since, PROBED_WINDOWS + 1)]
         if self.is_busy:
@@ -487,22 +488,23 @@ class Run:
             if wrong is not None:
                 self._recorder.write(slot.process, NOTE, "unexpected", text=wrong)
         healed_at = now_seconds()
+        free_at = max(healed_at + bounds.settle_seconds, killed_at + bounds.dead_waiter_seconds)
         with self._connect() as client:
             for name in names:
                 try:
-                    wrong = self._why_unrecovered(client, name, healed_at)
+                    wrong = self._why_unrecovered(client, name, healed_at, free_at)
                 except fencedlock.FencedLockError as error:  # A bug in the server affects probes.
                     wrong = f"a probe has failed: {error!r}"
                 if wrong is not None:
                     self._recorder.write("run", NOTE, "unrecovered", name, text=wrong)
 
     def _why_unrecovered(
-        self, client: fencedlock.Client, name: str, healed_at: float
+        self, client: fencedlock.Client, name: str, healed_at: float, free_at: float
     ) -> str | None:
         """Probe a lock after all contenders have ended. Return what is wrong with it, or None."""
         bounds = self.target.bounds
         lock = probe(client, name)
-        if not lock.acquire(timeout=max(0.0, healed_at + bounds.settle_seconds - now_seconds())):
+        if not lock.acquire(timeout=max(0.0, free_at - now_seconds())):
             return f"a probe does not get the lock: {client.inspect(name)}"
         lock.release()
         lease_seconds = bounds.lease_seconds + bounds.expiry_seconds + bounds.clock_step_seconds
