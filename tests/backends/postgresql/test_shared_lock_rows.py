@@ -421,6 +421,20 @@ def test_a_name_changes_its_kind_only_after_its_checked_transactions(
     assert tokens == sorted(set(tokens))
 
 
+def test_a_new_name_is_not_refused_while_an_undone_grant_still_has_its_gate(
+    database: Database, connect: Connect
+) -> None:
+    client = connect(database.url())
+    visit(fencedlock.RLock("creates the schema", client=client))
+    is_waiting = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+    with ThreadPoolExecutor(1) as pool, database.connect(autocommit=False) as db:
+        db.execute("SELECT pg_advisory_xact_lock(fencedlock.gate_v1('fencedlock/x'))")
+        visited = pool.submit(visit, fencedlock.RWLock("x", client=client).read)
+        eventually(lambda: visited.done() or db.execute(is_waiting).rowcount)
+        db.rollback()
+        assert visited.result().lock == "x"
+
+
 @pytest.mark.parametrize("old_permits", [EXCLUSIVE, WRITE])
 def test_an_old_snapshot_does_not_miss_a_change_of_the_kind(
     old_permits: int | None, calls: Calls, database: Database
