@@ -366,6 +366,7 @@ def test_an_interrupted_close_can_be_retried_and_frees_no_lock(
 # If redis-py is interrupted while it connects, only reference counting closes its socket.
 @pytest.mark.filterwarnings("ignore:unclosed <s:ResourceWarning")
 @pytest.mark.slow
+@pytest.mark.alone  # On Redis, its 2,000 places take minutes of CPU time.
 def test_an_interrupted_first_acquire_leaves_the_client_usable(
     connect: Connect, server: LockServer, name: str
 ) -> None:
