@@ -506,7 +506,8 @@ class Acquisition(ABC):
             self.prepare_to_sleep(claim)
 
     def _record_gone(self, claim: Claim) -> None:
-        if claim.issued is None and not claim.detached:
+        # A request without a response may have got a grant, which has expired since.
+        if claim.issued is None and not (claim.detached or claim.backend_state.unanswered):
             raise BackendError(
                 "the lock server unexpectedly reported this acquisition as cancelled: try again",
                 lock=claim.bound.name,

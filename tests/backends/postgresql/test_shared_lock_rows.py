@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import pytest
@@ -24,6 +24,7 @@ from tests.backends.postgresql.databases import Database, NewPostgreSQL, require
 from tests.backends.postgresql.helpers import QUIET, age, crash, names
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
+from tests.support.proxy import LOSE_REPLY
 from tests.support.waiting import eventually, is_free
 
 # --- random operations
@@ -154,6 +155,29 @@ def test_a_tombstone_refuses_a_late_request(ending: str, calls: Calls) -> None:
         calls.withdraw("a", NEVER_US)
     assert calls.acquire("a", 1, limit=2)[0] == "gone"
     assert calls.acquire("b", 2, limit=2)[0] == "granted"
+
+
+def test_a_reader_starts_over_if_the_grant_that_it_never_heard_of_lingers(
+    database: Database, connect: Connect
+) -> None:
+    client = connect(database.url())
+    with (
+        closing(database.server.proxy()) as link,
+        ThreadPoolExecutor(1) as pool,
+        database.connect(autocommit=False) as db,
+    ):
+        url = database.url(host="127.0.0.1", port=str(link.port), sslmode="disable")
+        reader = fencedlock.RWLock("x", client=connect(url, socket_timeout=60)).read
+        with fencedlock.RWLock("x", client=client).read as token:
+            PostgreSQLLockFence(client).check(db, token)
+            link.rule = lambda request: LOSE_REPLY if link.is_call(request, "acquire") else None
+            visited = pool.submit(visit, reader)
+            eventually(lambda: len(client.inspect("x").holders) == 2)
+        database.sql("UPDATE fencedlock.holders SET until_us = until_us - %s", [HOUR_US])
+        database.sql("UPDATE fencedlock.locks SET soonest_us = soonest_us - %s", [HOUR_US])
+        link.rule = lambda _: None
+        link.cut()
+        assert visited.result() >= token
 
 
 # --- expiry and the clock
