@@ -41,11 +41,11 @@ def test_lock_delay_applies_after_a_crash_but_not_after_a_release(
 def test_lock_delay_applies_after_max_hold_expires(client: fencedlock.Client, name: str) -> None:
     limited = fencedlock.Lock(name, max_hold=TTL_SECONDS, client=client)
     with fencedlock.RLock(f"{name}/longer", client=client):
+        began = time.monotonic()  # A busy process may notice the loss late.
         limited.acquire()
         assert limited.lost.wait(60)
-        began = time.monotonic()
         with fencedlock.RLock(name, client=client):
-            assert time.monotonic() - began > DELAY_SECONDS - 0.5
+            assert time.monotonic() - began > TTL_SECONDS + DELAY_SECONDS - 0.5
     with pytest.raises(fencedlock.LockLostError):
         limited.release()
 
@@ -68,12 +68,12 @@ def test_lock_delay_applies_after_an_outage(new_server: NewServer, connect: Conn
     server = new_server()
     client = connect(server.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)
     lock = fencedlock.RLock("x", client=client)
+    began = time.monotonic()  # A busy process may notice the loss late.
     lock.acquire()
     server.freeze()
     try:
         assert lock.lost.wait(60)
-        began = time.monotonic()
     finally:
         server.thaw()
     with fencedlock.RLock("x", client=connect(server.url)):
-        assert time.monotonic() - began > DELAY_SECONDS - 0.5
+        assert time.monotonic() - began > TTL_SECONDS + DELAY_SECONDS - 0.5
