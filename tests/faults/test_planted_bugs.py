@@ -35,7 +35,13 @@ def test_each_bug_in_sql_can_be_planted() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", NOT_SIMULATED)
+@pytest.mark.parametrize(
+    "name",
+    [  # Beside other tests, a quorum that keeps losing servers grants too few locks.
+        pytest.param(name, marks=[pytest.mark.alone] if name == "no quarantine" else [])
+        for name in NOT_SIMULATED
+    ],
+)
 @pytest.mark.expensive(cases=2)
 def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     """Try several times, because random choices and the machine make each run different."""
