@@ -506,12 +506,16 @@ class Acquisition(ABC):
             self.prepare_to_sleep(claim)
 
     def _record_gone(self, claim: Claim) -> None:
-        # A request without a response may have got a grant, which has expired since.
-        if claim.issued is None and not (claim.detached or claim.backend_state.unanswered):
-            raise BackendError(
-                "the lock server unexpectedly reported this acquisition as cancelled: try again",
-                lock=claim.bound.name,
-            )
+        if claim.issued is None and not claim.detached:
+            if not claim.backend_state.unanswered:
+                raise BackendError(
+                    "the lock server unexpectedly reported this acquisition as cancelled: "
+                    "try again",
+                    lock=claim.bound.name,
+                )
+            # A request without a response has got a grant, which has expired since. The lock may
+            # be free, so close the claim. Even a caller without time left then starts over.
+            claim.close()
         claim.gone()
 
     def raise_if_closed(self) -> None:

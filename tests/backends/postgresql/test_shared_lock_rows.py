@@ -157,9 +157,10 @@ def test_a_tombstone_refuses_a_late_request(ending: str, calls: Calls) -> None:
     assert calls.acquire("b", 2, limit=2)[0] == "granted"
 
 
-def test_a_reader_starts_over_if_the_grant_that_it_never_heard_of_lingers(
+def test_a_reader_starts_over_if_its_grant_has_expired_without_a_response(
     database: Database, connect: Connect
 ) -> None:
+    """The expired hold lingers, because a checked transaction has the same token."""
     client = connect(database.url())
     with (
         closing(database.server.proxy()) as link,

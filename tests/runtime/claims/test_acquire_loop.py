@@ -6,6 +6,7 @@ import math
 import types
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -281,6 +282,17 @@ def test_a_claim_dropped_from_the_queue_is_replaced(begin: Begin) -> None:
 def test_a_gone_response_to_an_unqueued_claim_raises_backend_error(begin: Begin) -> None:
     with pytest.raises(BackendError, match="unexpectedly reported"):
         begin().step(0, Gone())
+
+
+@pytest.mark.parametrize("timeout", [0, 4, 60])
+def test_a_grant_that_has_expired_without_a_response_is_not_reported_as_busy(
+    timeout: float, begin: Begin
+) -> None:
+    driver = begin(timeout=timeout)
+    first = driver.claim
+    first.backend_state = SimpleNamespace(unanswered=True)
+    assert isinstance(driver.step(5, Gone()), Send)
+    assert driver.claim.id != first.id
 
 
 @pytest.mark.smoke
