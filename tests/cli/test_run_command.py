@@ -277,7 +277,7 @@ needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc, o
     [
         (RUN, "cat gate &"),
         (RUN, "nohup cat gate >/dev/null 2>&1 &"),
-        (RUN, "( (cat gate &) & ) &"),
+        (RUN, "( (cat gate &) & wait ) & wait;"),
         (RUN, "timeout 600 cat gate &"),
         (RUN, "setsid sleep 5 >&- 2>&- & cat gate &"),
         (RUN_WITHOUT_PROC, "exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; cat gate &"),
@@ -291,7 +291,7 @@ def test_the_lock_is_held_until_the_background_jobs_end(
     run = shell(f"exec {program} x --grace 0.1 -- sh -c '{script} exit 3' 2>&1")
     said = run.stdout.readline()
     assert "keeping the lock until its background jobs end" in said
-    if program == RUN and "(" not in script:  # A subshell may end before its name is read.
+    if program == RUN:
         # A job may still be the shell that is about to become cat.
         assert re.search(r"such as '(cat|timeout|sh)' \(pid \d+\).*--kill-leftovers", said)
     assert client.inspect("x").locked

@@ -68,6 +68,7 @@ def test_lock_delay_applies_after_an_outage(new_server: NewServer, connect: Conn
     server = new_server()
     client = connect(server.url, lock_delay=DELAY_SECONDS, ttl=TTL_SECONDS)
     lock = fencedlock.RLock("x", client=client)
+    client.ping()  # The time to connect must not count.
     began = time.monotonic()  # A busy process may notice the loss late.
     lock.acquire()
     server.freeze()
