@@ -26,6 +26,8 @@ SECONDS_BY_KIND = {
 }
 NOT_SIMULATED = sorted(set(PLANTS) - set(OF_ONE_SERVER) | {"check after the read"})
 """The planted bugs in stores, quorums, PostgreSQL and a distant etcd, which are not simulated."""
+HIDDEN_BY_LOAD = ("no quarantine", "readers that do not linger")
+"""The planted bugs that show at once on a quiet machine, but rarely beside other tests."""
 
 
 def test_each_bug_in_sql_can_be_planted() -> None:
@@ -37,8 +39,8 @@ def test_each_bug_in_sql_can_be_planted() -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "name",
-    [  # Beside other tests, a quorum that keeps losing servers grants too few locks.
-        pytest.param(name, marks=[pytest.mark.alone] if name == "no quarantine" else [])
+    [
+        pytest.param(name, marks=[pytest.mark.alone] if name in HIDDEN_BY_LOAD else [])
         for name in NOT_SIMULATED
     ],
 )
