@@ -6,7 +6,6 @@ import math
 import types
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -290,7 +289,7 @@ def test_a_grant_that_has_expired_without_a_response_is_not_reported_as_busy(
 ) -> None:
     driver = begin(timeout=timeout)
     first = driver.claim
-    first.backend_state = SimpleNamespace(unanswered=True)
+    first.backend_state = types.SimpleNamespace(unanswered=True)
     assert isinstance(driver.step(5, Gone()), Send)
     assert driver.claim.id != first.id
 
