@@ -22,7 +22,7 @@ from fencedlock._platform.clock import Deadline
 from fencedlock._platform.interrupts import raise_if_handlers
 from fencedlock._platform.log import logger
 from fencedlock._runtime.callers.owners import current_owner
-from fencedlock._runtime.holds.context_holds import usable_holds
+from fencedlock._runtime.holds.context_holds import usable_holds, usable_holds_named
 from fencedlock._runtime.holds.loss import raise_before_commit
 from fencedlock._runtime.state.client_state import entries_named, holds_named
 from fencedlock._sync.statements import is_looked_up_by_with
@@ -39,6 +39,10 @@ _OPEN = (
 _NESTED = (
     "transaction() can be nested only for a token, or for a reentrant lock that the caller already "
     "holds: pass a MultiLock to the outer statement"
+)
+_AGAIN = (
+    "this atomic() has already checked and released lock {!r}, so another holder could be waiting "
+    "for its commit: hold the lock around both statements, and pass its token to transaction()"
 )
 _SHARED = "another thread or task is in transaction() on this connection: give each one its own"
 _KINDS = (
@@ -106,7 +110,8 @@ class HasTransaction:
         Raises:
             LockLostError: The lock was lost before the commit.
             StaleTokenError: The check has rejected the token.
-            ConfigurationError: A transaction is already open.
+            ConfigurationError: A transaction is already open. Or, with ``DjangoFence``, the
+                enclosing ``atomic()`` has already checked and released this lock.
             FencedLockError: Any other error of the acquisition or of ``check()``.
             RuntimeError: The block has committed or rolled back. Or a hook of the commit, such as
                 an ``on_commit`` callback, has raised one of our errors, which is the cause.
@@ -267,6 +272,9 @@ class _Transaction:
         is_nested = current_owner() in self._callers() and not self._driver.nests_freely
         if is_nested and 0 in [getattr(each, "depth", 0) for each in self._members]:
             raise ConfigurationError(_NESTED)
+        for name in [getattr(each, "name", "") for each in self._members]:
+            if self._driver.blocks_next_holder(name) and not usable_holds_named(name):
+                raise ConfigurationError(_AGAIN.format(name), lock=name)
 
     def _callers(self) -> list[object]:
         """Return the callers of the statements that are open on the connection, outermost first."""
