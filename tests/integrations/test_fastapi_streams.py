@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import gc
 from contextlib import suppress
 
 import fastapi
@@ -177,3 +178,48 @@ def test_a_task_that_the_endpoint_starts_waits_for_its_turn(serve, client, name)
 
     serve(endpoint)
     assert len(waiters) == 1
+
+
+@pytest.mark.parametrize("shape", ["async def", "def"])
+@pytest.mark.parametrize("collects_in", ["task", "thread"])
+def test_cleanup_after_a_hang_up_never_gets_a_later_token(shape, collects_in, serve, client, name):
+    lock = fenced(name, client=client)
+    of_cleanup, of_successor = [], []
+
+    def clean_up():
+        try:
+            of_cleanup.append(fencedlock.assert_held(name))
+        except fencedlock.NotOwnedError:
+            of_cleanup.append(None)
+
+    async def awaiting(token=lock):
+        try:
+            while True:
+                yield "word"
+        finally:
+            clean_up()
+
+    def blocking(token=lock):
+        try:
+            while True:
+                yield "word"
+        finally:
+            clean_up()
+
+    async def successor(token=lock):
+        if collects_in == "task":
+            gc.collect()
+        else:
+            await run_in_threadpool(gc.collect)
+        of_successor.append(fencedlock.assert_held(name))
+        yield "word"
+
+    gc.disable()
+    try:
+        with suppress(Exception):  # Starlette raises ClientDisconnect for some of these.
+            serve(awaiting if shape == "async def" else blocking, hangs_up=True)
+        serve(successor)
+    finally:
+        gc.enable()
+    assert len(of_cleanup) == len(of_successor) == 1
+    assert of_cleanup != of_successor

@@ -15,6 +15,7 @@ from fencedlock._platform.interrupts import Event
 from fencedlock._platform.loop_wakeups import finish, finish_soon
 from fencedlock._platform.process import not_forked, reset_if_forked
 from fencedlock._platform.threads import service_executor
+from fencedlock._runtime.callers.finalizers import follow_collections
 from fencedlock._runtime.callers.owners import running_loop, this_thread
 from fencedlock._runtime.claims.withdrawing import give_up
 from fencedlock._runtime.state.client_state import ClientState
@@ -34,6 +35,8 @@ _shut_down: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
 
 Each loop is added during its own shutdown, and nothing iterates over the set, so it has no mutex.
 """
+
+follow_collections()  # Only the holds of tasks need this hook.
 
 
 class Session:

@@ -24,6 +24,7 @@ from typing import Any, Protocol
 
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._platform.greenlets import current_greenlet_id
+from fencedlock._runtime.callers.finalizers import collection
 from fencedlock._runtime.callers.owners import JobsOwner, current_owner, running_task, this_thread
 from fencedlock._runtime.callers.pool_jobs import is_running
 from fencedlock._runtime.state.client_state import LockEntry, entries_named
@@ -80,7 +81,7 @@ def usable_holds(
     if of_object is not None:
         if of_object.owner.kind == "handle":
             return [] if is_stale(of_object) else [(entries[0], of_object)]
-        if is_callers(entries[0], of_object):
+        if is_callers(entries[0], of_object) and not _is_of_interrupted_code(of_object):
             return [(entries[0], of_object)]
     caller = current_owner()
     if own := [(entry, hold) for entry in entries if (hold := _own_hold(entry, caller))]:
@@ -106,11 +107,23 @@ def _own_hold(entry: LockEntry, caller: Owner) -> Hold | None:
     if hold is None and caller.thread is not None:
         of_thread = entry.holds.get(caller.thread.id)
         hold = of_thread if of_thread and of_thread.owner is not caller.thread else None
-    return hold if hold is not None and may_reenter(entry, hold) else None
+    if hold is None or _is_of_interrupted_code(hold):
+        return None
+    return hold if may_reenter(entry, hold) else None
+
+
+def _is_of_interrupted_code(hold: Hold) -> bool:
+    """Return True if the caller is a finalizer, and a task had this hold before the collection.
+
+    A blocking lock's hold may be the finalizer's own, as in an abandoned generator's ``with``.
+    """
+    return hold.claim.loop is not None and hold.claim.first_sent_at < collection.began_at
 
 
 def _covers(hold: Hold, caller: Owner) -> bool:
     """Return False if the hold serves other work, even if it is in the caller's context."""
+    if _is_of_interrupted_code(hold):
+        return False
     job: RunningJob | None = in_executor.job
     if isinstance(hold.owner, JobsOwner):
         return job in hold.owner.jobs
