@@ -98,7 +98,9 @@ def test_a_test_case_refuses_the_same_as_production(bank):
                 pay(bank)
                 with refused():
                     pay(bank)
-            pay(bank)
-            assert bank.balance() == 4
+            for _ in range(2):
+                with atomic(bank.alias, savepoint=False):  # as in Model.delete()
+                    pay(bank)
+            assert bank.balance() == 5
 
     unittest.TestSuite([Case()]).debug()
