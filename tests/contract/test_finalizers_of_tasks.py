@@ -2,7 +2,9 @@
 
 import asyncio
 import gc
+import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -68,6 +70,77 @@ def test_a_finalizer_gets_the_token_of_its_own_task(client, name):
             return fencedlock.assert_held(name) == lock.token == token
 
     assert in_finalizer(lambda: asyncio.run(clean_up()))
+
+
+@pytest.mark.parametrize("decorator", [fencedlock.exclusive, partial(fencedlock.limited, value=1)])
+def test_a_finalizer_that_reenters_a_lock_gets_its_token(decorator, client, name):
+    locked = decorator(name, client=client)
+    inner = locked(lambda: fencedlock.assert_held(name))
+
+    @locked
+    async def main():
+        assert in_finalizer(inner) == fencedlock.assert_held(name)
+        assert in_finalizer(lambda: fencedlock.assert_held(name)) is None
+
+    asyncio.run(main())
+
+
+async def abandon_stream(name, decorate, outcome):
+    """Leave a started generator to the collector. Its cleanup sets the result of ``outcome``."""
+
+    @decorate
+    async def stream():
+        try:
+            yield fencedlock.assert_held(name)
+        finally:
+            gc.collect()  # A further collection must not remove the mark.
+            try:
+                outcome.set_result(fencedlock.assert_held(name))
+            except fencedlock.NotOwnedError:
+                outcome.set_result(None)
+
+    garbage = [stream()]
+    garbage.append(garbage)
+    return await anext(garbage[0])
+
+
+@pytest.fixture
+def no_automatic_collection():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_automatic_collection")
+@pytest.mark.parametrize("kind", [fencedlock.asyncio.RLock, fencedlock.asyncio.Lock])
+def test_an_abandoned_async_generator_gets_no_later_token(kind, client, name):
+    async def main():
+        outcome = asyncio.Future()
+        async with kind(name, client=client):
+            await abandon_stream(name, lambda function: function, outcome)
+        async with kind(name, client=client):
+            gc.collect()
+            assert await outcome is None
+
+    asyncio.run(main())
+
+
+@pytest.mark.usefixtures("no_automatic_collection")
+def test_an_abandoned_decorated_generator_keeps_its_own_token(client, name):
+    async def main():
+        outcome = asyncio.Future()
+        token = await abandon_stream(name, fencedlock.exclusive(name, client=client), outcome)
+        gc.collect()
+        assert await outcome == token
+
+    asyncio.run(main())
+
+
+def test_the_hook_is_silent_under_gevent():
+    pytest.importorskip("gevent")
+    code = "from gevent import monkey; monkey.patch_all(); from fencedlock.asyncio import Lock"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)
+    assert result.stderr == b""
 
 
 def test_a_collection_runs_no_python_code_of_ours():

@@ -1,37 +1,35 @@
 """Tells the finalizers that the garbage collector runs from the code that they interrupt.
 
-Both have the same task and the same context. The hook consists of built-in callables only. In a
-Python function, a pending signal's handler would run, and the collector would drop its exception.
+Both have the same task and the same context, so a hook marks that context during a collection. The
+task in which asyncio closes an abandoned generator inherits the mark.
+
+The hook consists of built-in callables only. In a Python function, a pending signal's handler would
+run, and the collector would drop its exception.
 """
 
 import gc
 import math
-import threading
-from collections.abc import Iterator
+from contextvars import ContextVar, Token
 from functools import partial
-from itertools import repeat
 
 from fencedlock._platform.clock import now_seconds
 
+collected_at: ContextVar[float] = ContextVar("fencedlock", default=-math.inf)
+"""When the collection began that has started the calling code, or minus infinity."""
 
-class _Collection(threading.local):
-    began_at: float = -math.inf
-
-
-collection = _Collection()
-"""``collection.began_at`` is minus infinity unless the calling thread is collecting garbage."""
-
-
-def _recording(times: Iterator[float]) -> property:
-    """Return a property that stores the next of these times whenever it is read."""
-    return property(partial(next, map(partial(setattr, collection, "began_at"), times)))
+_tokens: list[Token[float]] = []
+"""Only one thread collects at a time, so there is no mutex."""
 
 
 class _Phases:
-    start = _recording(iter(now_seconds, None))
-    stop = _recording(repeat(-math.inf))
+    """Reading an attribute takes one step of an endless iterator, which sets or resets the mark."""
+
+    start = property(
+        partial(next, map(_tokens.append, map(collected_at.set, iter(now_seconds, None))))
+    )
+    stop = property(partial(next, map(collected_at.reset, iter(_tokens.pop, None))))
 
 
 def follow_collections() -> None:
-    """Keep :data:`collection` up to date from now on."""
+    """Set :data:`collected_at` during each collection from now on."""
     gc.callbacks.append(partial(getattr, _Phases()))  # It gets the name of the phase, and a dict.

@@ -14,6 +14,7 @@ Only this module touches what a context knows:
 - ``LockEntry.entered`` counts its levels, because one thread may interleave several requests.
 """
 
+import math
 import sys
 import threading
 import weakref
@@ -24,7 +25,7 @@ from typing import Any, Protocol
 
 from fencedlock._core.claims import Hold, Owner
 from fencedlock._platform.greenlets import current_greenlet_id
-from fencedlock._runtime.callers.finalizers import collection
+from fencedlock._runtime.callers.finalizers import collected_at
 from fencedlock._runtime.callers.owners import JobsOwner, current_owner, running_task, this_thread
 from fencedlock._runtime.callers.pool_jobs import is_running
 from fencedlock._runtime.state.client_state import LockEntry, entries_named
@@ -117,7 +118,18 @@ def _is_of_interrupted_code(hold: Hold) -> bool:
 
     A blocking lock's hold may be the finalizer's own, as in an abandoned generator's ``with``.
     """
-    return hold.claim.loop is not None and hold.claim.first_sent_at < collection.began_at
+    if hold.claim.loop is None or hold.claim.first_sent_at >= collected_at.get():
+        return False
+    handle = hold.handle()
+    return not (
+        handle is not None and handle.serves_stream and handle.lent_at >= collected_at.get()
+    )
+
+
+def note_reentered(hold: Hold) -> None:
+    """Let a finalizer that reenters a hold count as the code that it has interrupted."""
+    if _is_of_interrupted_code(hold):
+        collected_at.set(-math.inf)
 
 
 def _covers(hold: Hold, caller: Owner) -> bool:
@@ -185,6 +197,7 @@ def note_nested(entry: LockEntry, hold: Hold) -> None:
     if claim_id != hold.claim.id or depth < len(hold.levels):
         depth = hold.depth
     entry.entered.set((hold.claim.id, depth + 1))
+    note_reentered(hold)
 
 
 def note_left(entry: LockEntry) -> None:
