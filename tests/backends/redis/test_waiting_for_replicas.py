@@ -121,15 +121,15 @@ def test_a_replica_that_has_left_fails_no_call(own_server, follow, actor_of, cap
 def test_a_silent_replica_delays_grants_for_a_time_and_costs_no_lock(
     own_server, follow, actor_of, monkeypatch, caplog
 ):
-    monkeypatch.setattr(replicas, "SILENT_SECONDS", 3)
+    monkeypatch.setattr(replicas, "SILENT_SECONDS", 6)
     master = own_server()
     (silent, _), (healthy, _) = follow(master), follow(master)
     actor = actor_of(master.url)
-    held = [actor.take("lock", f"held/{number}", ttl=3) for number in range(3)]
+    held = [actor.take("lock", f"held/{number}", ttl=6) for number in range(3)]
+    began = time.monotonic()  # A renewal can begin to wait before freeze() has returned.
     silent.freeze()
-    began = time.monotonic()
     assert actor.take("lock", "x")
-    assert time.monotonic() - began > 3
+    assert time.monotonic() - began > 6
     assert f"{GOING_ON} 1" in caplog.text
     assert all(actor.do(lock.remaining) > 0 for lock in held)
     healthy.freeze()
