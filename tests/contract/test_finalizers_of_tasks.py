@@ -11,6 +11,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from tests.contract.test_covered_code import client  # noqa: F401
+from tests.support.waiting import collect_garbage, eventually
 
 # ruff: noqa: F811 - the fixture is imported
 
@@ -29,8 +30,8 @@ def in_finalizer(function):
     garbage = Cycle()
     garbage.itself = garbage
     del garbage
-    while not results:  # Another thread may be collecting.
-        gc.collect()
+    collect_garbage()
+    eventually(lambda: results)  # Another thread may have found the cycle first.
     return results[0]
 
 
@@ -93,7 +94,7 @@ async def abandon_stream(name, decorate, outcome):
         try:
             yield fencedlock.assert_held(name)
         finally:
-            gc.collect()  # A further collection must not remove the mark.
+            collect_garbage()  # A further collection must not remove the mark.
             try:
                 outcome.set_result(fencedlock.assert_held(name))
             except fencedlock.NotOwnedError:
@@ -119,7 +120,7 @@ def test_an_abandoned_async_generator_gets_no_later_token(kind, client, name):
         async with kind(name, client=client):
             await abandon_stream(name, lambda function: function, outcome)
         async with kind(name, client=client):
-            gc.collect()
+            collect_garbage()
             assert await outcome is None
 
     asyncio.run(main())
@@ -130,7 +131,7 @@ def test_an_abandoned_decorated_generator_keeps_its_own_token(client, name):
     async def main():
         outcome = asyncio.Future()
         token = await abandon_stream(name, fencedlock.exclusive(name, client=client), outcome)
-        gc.collect()
+        collect_garbage()
         assert await outcome == token
 
     asyncio.run(main())
@@ -148,7 +149,7 @@ def test_a_collection_runs_no_python_code_of_ours():
     files = []
     sys.setprofile(lambda frame, _event, _argument: files.append(frame.f_code.co_filename))
     try:
-        gc.collect()
+        collect_garbage()
     finally:
         sys.setprofile(None)
     assert __file__ in files

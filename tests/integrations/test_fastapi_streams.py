@@ -15,7 +15,7 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock.contrib.fastapi import fenced
 from tests.contract.test_covered_code import client  # noqa: F401
-from tests.support.waiting import eventually, is_free
+from tests.support.waiting import collect_garbage, eventually, is_free
 
 # ruff: noqa: F811 - the fixture is imported
 
@@ -208,9 +208,9 @@ def test_cleanup_after_a_hang_up_never_gets_a_later_token(shape, collects_in, se
 
     async def successor(token=lock):
         if collects_in == "task":
-            gc.collect()
+            collect_garbage()
         else:
-            await run_in_threadpool(gc.collect)
+            await run_in_threadpool(collect_garbage)
         of_successor.append(fencedlock.assert_held(name))
         yield "word"
 
