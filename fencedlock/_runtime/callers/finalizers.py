@@ -1,4 +1,4 @@
-"""Tells the finalizers that the garbage collector runs from the code that they interrupt.
+"""Distinguishes the garbage collector's finalizers from the code that they interrupt.
 
 Both have the same task and the same context, so a hook marks that context during a collection. The
 task in which asyncio closes an abandoned generator inherits the mark.
@@ -22,7 +22,11 @@ _tokens: list[Token[float]] = []
 
 
 class _Phases:
-    """Reading an attribute takes one step of an endless iterator, which sets or resets the mark."""
+    """Reading an attribute takes one step of an endless iterator.
+
+    ``start`` then does ``_tokens.append(collected_at.set(now_seconds()))``, and ``stop`` does
+    ``collected_at.reset(_tokens.pop())``.
+    """
 
     start = property(
         partial(next, map(_tokens.append, map(collected_at.set, iter(now_seconds, None))))

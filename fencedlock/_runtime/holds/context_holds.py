@@ -4,6 +4,7 @@
 hold ends. Covered code gets the token, and never that of a later hold. Only the owner reenters.**
 A ``Lock`` object also gives its token to code that it was handed to. :func:`usable_holds` decides
 that for every method and function that asks, and :func:`may_reenter` decides who is the owner.
+A task's hold does not cover the finalizers that interrupt the task. See ``finalizers.py``.
 
 Only this module touches what a context knows:
 
