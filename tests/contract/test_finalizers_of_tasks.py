@@ -86,6 +86,18 @@ def test_a_finalizer_that_reenters_a_lock_gets_its_token(decorator, client, name
     asyncio.run(main())
 
 
+def test_a_finalizer_that_reads_a_decorated_generator_reenters_too(client, name):
+    @fencedlock.exclusive(name, client=client)
+    def stream():
+        yield fencedlock.assert_held(name)
+
+    async def main():
+        async with fencedlock.asyncio.RLock(name, client=client) as token:
+            assert in_finalizer(lambda: list(stream())) == [token]
+
+    asyncio.run(main())
+
+
 async def abandon_stream(name, decorate, outcome):
     """Leave a started generator to the collector. Its cleanup sets the result of ``outcome``."""
 
