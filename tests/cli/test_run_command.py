@@ -22,7 +22,7 @@ import fencedlock
 from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.programs import ROOT
-from tests.support.servers import RedisServer
+from tests.support.servers import KEEPS_DATA, RedisServer
 from tests.support.waiting import eventually
 
 RUNS = int(os.environ.get("FENCEDLOCK_RUNS", "2"))
@@ -32,7 +32,7 @@ Shell = Callable[[str], Any]
 
 @pytest.fixture
 def server(own_server: NewRedis) -> RedisServer:
-    return own_server(appendonly="yes")
+    return own_server(**KEEPS_DATA)
 
 
 @pytest.fixture

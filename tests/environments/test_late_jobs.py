@@ -9,7 +9,7 @@ import pytest
 import fencedlock
 from tests.backends.postgresql.databases import url_of
 from tests.backends.redis.redis_helpers import nodes_of
-from tests.support.servers import RedisServer
+from tests.support.servers import KEEPS_DATA, RedisServer
 from tests.support.waiting import eventually
 
 celery = pytest.importorskip("celery")
@@ -82,7 +82,7 @@ def save_snapshots(server):
 def test_each_job_runs_once_on_three_hosts(story, own_server, fleet):
     event, kind = story.split()
     keeps_data = event == "outage" and kind in ("valkey", "sentinel", "cluster")
-    server = own_server(kind, **({"appendonly": "yes"} if keeps_data else {}))
+    server = own_server(kind, **(KEEPS_DATA if keeps_data else {}))
     if kind == "sentinel":
         server.service.configure("down-after-milliseconds", 600_000)
     standby = server.standby() if event == "switchover" else None

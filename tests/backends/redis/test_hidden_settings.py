@@ -9,7 +9,7 @@ import fencedlock
 from fencedlock._backends.redis.durability.info import Info
 from fencedlock.fencing.redis import RedisFence
 from tests.backends.redis.redis_helpers import KEY, restart, user
-from tests.support.servers import REDIS_KINDS, wait_for_replicas
+from tests.support.servers import KEEPS_DATA, REDIS_KINDS, wait_for_replicas
 from tests.support.waiting import eventually
 
 KINDS = pytest.mark.parametrize("kind", REDIS_KINDS)
@@ -110,7 +110,7 @@ def test_a_clock_from_before_the_start_gives_no_uptime():
 
 @KINDS
 def test_a_server_that_loads_its_log_causes_no_pause(kind, own_server, proxy, connect, caplog):
-    server = own_server(kind, appendonly="yes")
+    server = own_server(kind, **KEEPS_DATA)
     front = proxy(server)
     lock = fencedlock.RLock("x", client=connect(front.url, ttl=600))
     with lock:

@@ -16,7 +16,7 @@ from fencedlock._platform.clock import now_seconds
 from tests.support import injection
 from tests.support.fixture_types import Connect, NewContender, NewRedis, NewServer
 from tests.support.proxy import LOSE, Proxy
-from tests.support.servers import LockServer, RedisServer
+from tests.support.servers import KEEPS_DATA, LockServer, RedisServer
 from tests.support.waiting import eventually, reaches
 
 
@@ -110,7 +110,7 @@ def test_acquire_waits_for_a_server_that_comes_back(
 def test_an_idle_connection_that_the_server_closed_is_replaced_at_once(
     was_used: bool, own_server: NewRedis, connect: Connect
 ) -> None:
-    server = own_server(appendonly="yes")
+    server = own_server(**KEEPS_DATA)
     client = connect(server.url)
     lock = fencedlock.RLock("x", client=client)
     with lock:

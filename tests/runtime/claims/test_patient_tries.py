@@ -12,7 +12,7 @@ import pytest
 import fencedlock
 import fencedlock.asyncio
 from tests.backends.redis.redis_helpers import restart
-from tests.support.servers import free_port
+from tests.support.servers import KEEPS_DATA, free_port
 from tests.support.waiting import eventually, reaches
 
 FOREVER = 600
@@ -200,7 +200,7 @@ def test_a_job_sees_its_holder_as_soon_as_the_server_is_back(
     own_server, connect, monkeypatch, caplog
 ):
     monkeypatch.setattr("fencedlock._runtime.claims.acquiring.AFTER_OUTAGE_SECONDS", FOREVER)
-    server = own_server(appendonly="yes")
+    server = own_server(**KEEPS_DATA)
     hold("lock", connect(server.url, ttl=FOREVER)).detach()
     server.kill()
     job = fencedlock.exclusive("x", busy="skip", client=connect(server.url, outage_timeout=FOREVER))
