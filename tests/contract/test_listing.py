@@ -11,6 +11,7 @@ from fencedlock._backends.etcd.transport.attempts import Attempt
 from fencedlock._backends.etcd.transport.methods import TXN
 from fencedlock._core.backend import MAX_INSPECTED
 from fencedlock._core.capabilities import Feature
+from tests.backends.redis.redis_helpers import has_all, url_of
 from tests.support.waiting import eventually
 
 ODD_NAMES = ["a", "a/b", "a b", "a%2Fb", "it's", "{x}", "}:queue", "\\", "é", "*", "long" * 100]
@@ -94,16 +95,15 @@ def test_the_leases_of_many_clients_are_read_concurrently(
 
 
 @pytest.mark.smoke
-def test_a_foreign_key_on_one_server_of_a_quorum_hides_no_lock(own_server, connect, name):
+def test_a_foreign_key_on_one_server_of_a_quorum_hides_no_lock(own_server, connect):
     servers = [own_server() for _ in range(3)]
-    hosts = ",".join(f"127.0.0.1:{each.port}" for each in servers)
-    client = connect(f"redis+quorum://{hosts}", namespace="shop", ttl=600, quarantine=0)
-    first, second, third = (each.client() for each in servers)
-    with first, second, third, fencedlock.Lock(name, client=client):
-        eventually(lambda: all(raw.exists(f"shop:{{{name}}}") for raw in (first, second, third)))
+    client = connect(url_of(servers), ttl=600)
+    lock = fencedlock.Lock("x", client=client)
+    with servers[0].client() as first, servers[2].client() as third, lock:
+        eventually(lambda: has_all(lock, servers))  # With a bare majority, the lock would be lost.
         third.flushall()
-        first.mset({"shop:{foreign}": "x", "shop:{foreign}:queue": "x"})
-        assert [info.name for info in client.locks()] == [name]
+        first.mset({"fencedlock:{foreign}": "x", "fencedlock:{foreign}:queue": "x"})
+        assert [info.name for info in client.locks()] == ["x"]
 
 
 @pytest.mark.smoke
