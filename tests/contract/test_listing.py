@@ -97,7 +97,7 @@ def test_the_leases_of_many_clients_are_read_concurrently(
 @pytest.mark.smoke
 def test_a_foreign_key_on_one_server_of_a_quorum_hides_no_lock(own_server, connect):
     servers = [own_server() for _ in range(3)]
-    client = connect(url_of(servers), ttl=600)
+    client = connect(url_of(servers), ttl=60)
     lock = fencedlock.Lock("x", client=client)
     with servers[0].client() as first, servers[2].client() as third, lock:
         eventually(lambda: has_all(lock, servers))  # With a bare majority, the lock would be lost.
