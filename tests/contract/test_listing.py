@@ -97,12 +97,13 @@ def test_the_leases_of_many_clients_are_read_concurrently(
 @pytest.mark.smoke
 def test_a_foreign_key_on_one_server_of_a_quorum_hides_no_lock(own_server, connect):
     servers = [own_server() for _ in range(3)]
-    client = connect(url_of(servers), ttl=60)
+    client = connect(url_of(servers), namespace="shop", ttl=60)
     lock = fencedlock.Lock("x", client=client)
     with servers[0].client() as first, servers[2].client() as third, lock:
-        eventually(lambda: has_all(lock, servers))  # With a bare majority, the lock would be lost.
+        # With a bare majority, the lock would be lost.
+        eventually(lambda: has_all(lock, servers, namespace="shop"))
         third.flushall()
-        first.mset({"fencedlock:{foreign}": "x", "fencedlock:{foreign}:queue": "x"})
+        first.mset({"shop:{foreign}": "x", "shop:{foreign}:queue": "x"})
         assert [info.name for info in client.locks()] == ["x"]
 
 
