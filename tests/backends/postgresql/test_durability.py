@@ -191,14 +191,18 @@ def test_a_lagging_standby_loses_a_grant_but_tokens_still_rise(
     visit(fencedlock.RLock("x", client=connect(primary.url)))
     standby = primary.standby()
     standby.kill()
-    lock = fencedlock.RLock("x", client=connect(url_of(primary, standby), ttl=3600))
-    lock.acquire()
-    forgotten = lock.token
-    primary.kill()
-    standby.start().promote()
-    assert visit(fencedlock.RLock("x", client=connect(url_of(primary, standby)))) > forgotten
-    with pytest.raises(fencedlock.LockLostError):
-        lock.release()
+    with closing(standby.proxy()) as link:
+        link.switch(1)  # A renewal right after the promotion would reclaim the lock.
+        holder = connect(link.url.replace("@", f"@127.0.0.1:{primary.port},"), ttl=3600)
+        lock = fencedlock.RLock("x", client=holder)
+        lock.acquire()
+        forgotten = lock.token
+        primary.kill()
+        standby.start().promote()
+        assert visit(fencedlock.RLock("x", client=connect(url_of(primary, standby)))) > forgotten
+        link.switch(standby.port)
+        with pytest.raises(fencedlock.LockLostError):
+            lock.release()
 
 
 # --- outages
