@@ -89,8 +89,8 @@ class Database:
 NewDatabase = Callable[..., Database]
 
 
-def url_of(*servers: PostgreSQLLockServer) -> str:
-    """Return a URL that lists all these servers."""
+def url_of(*servers) -> str:
+    """Return a URL that lists all these servers or proxies."""
     hosts = ",".join(f"127.0.0.1:{server.port}" for server in servers)
     return f"postgresql://postgres@{hosts}/postgres"
 

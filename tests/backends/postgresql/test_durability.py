@@ -192,9 +192,9 @@ def test_a_lagging_standby_loses_a_grant_but_tokens_still_rise(
     standby = primary.standby()
     standby.kill()
     with closing(standby.proxy()) as link:
-        link.switch(1)  # A renewal right after the promotion would reclaim the lock.
-        holder = connect(link.url.replace("@", f"@127.0.0.1:{primary.port},"), ttl=3600)
-        lock = fencedlock.RLock("x", client=holder)
+        # Cut the holder off, because a renewal right after the promotion would reclaim the lock.
+        link.switch(1)
+        lock = fencedlock.RLock("x", client=connect(url_of(primary, link), ttl=3600))
         lock.acquire()
         forgotten = lock.token
         primary.kill()
