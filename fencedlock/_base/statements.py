@@ -1,4 +1,4 @@
-"""Catches a call that only prepares a ``with`` statement, but is used as if it had locked."""
+"""The bases of the objects that only prepare a ``with`` statement, such as that of ``within()``."""
 
 import weakref
 from functools import partial
@@ -13,6 +13,18 @@ def refuse_as_condition(call: str) -> NoReturn:
         f"{call} acquires nothing by itself, so its result is neither true nor false: use the "
         "result in a 'with' or 'async with' statement, or test the result of acquire()"
     )
+
+
+class HasTimeout:
+    """A context manager that may limit its wait for the lock."""
+
+    _timeout: float
+    """In seconds. Both -1 and infinity mean that there is no limit."""
+
+
+def timeout_of(manager: HasTimeout) -> float:
+    """Return the timeout that was passed to ``within()`` or ``permit()``."""
+    return manager._timeout  # noqa: SLF001 - this module defines the field
 
 
 class MustBeEntered:

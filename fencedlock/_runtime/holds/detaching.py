@@ -52,6 +52,7 @@ def raise_if_not_detachable(state: ClientState, hold: Hold) -> None:
 
 def begin_detaching(state: ClientState, hold: Hold, lease_seconds: float) -> str:
     """End a hold in this process, and return its secret. The caller sends the request."""
+    hold.leave_tokens_valid()
     if not end_here(state, hold):
         name = hold.bound.name
         raise NotOwnedError(f"can't detach lock {name!r}: it is being released", lock=name)

@@ -67,11 +67,15 @@ def lost_error(hold: Hold) -> LockLostError:
 
 
 def error_of_release(hold: Hold, *, raises: bool) -> LockLostError | None:
-    """Return the error for the release of a lost hold, or None unless ``raises`` is true."""
+    """Return the error for the release of a lost hold, or None if the loss is only logged.
+
+    It is only logged if ``raises`` is false, or if a web request has committed under the hold. An
+    error would then keep the request's client from learning of the commit.
+    """
     group = hold.release_group
     if group is not None and hold.reason == EXPIRED_REASON and hold.deadline > group.began_at:
         return None  # It expired after the work, while another lock's release waited for a server.
-    if not raises:
+    if not raises or hold.origin.has_committed_in_open_request:
         if hold.reason == FORKED_REASON:  # report_lost() has logged every other loss.
             logger.warning("lock %r was lost: %s", hold.bound.name, hold.reason)
         return None
@@ -100,7 +104,7 @@ def _lost_error(hold: Hold, advice: str) -> LockLostError:
 def raise_before_commit(state: ClientState, hold: Hold) -> None:
     """Raise LockLostError if the hold is lost, for a caller that then rolls back."""
     if hold.state is not LeaseState.RELEASED and is_lost(state, hold):
-        raise _lost_error(hold, "The transaction was rolled back: you can run it again")
+        raise _lost_error(hold, "This transaction was rolled back: you can run it again")
 
 
 def in_doubt(holds: Iterable[Hold | None], error: BaseException | None) -> list[Hold]:

@@ -323,6 +323,7 @@ def become_child(state: ClientState) -> None:
         session.close_soon()
     for hold in state.scheduler.holds():
         hold.happened(LeaseEvent.FORKED, FORKED_REASON)
+        hold.leave_tokens_valid()
     for claim in state.registered_claims():
         claim.close()
         claim.wake()

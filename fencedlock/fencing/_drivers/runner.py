@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from typing import Any, ClassVar, cast
 
 from fencedlock.fencing._drivers.base import (
+    Call,
     Driver,
     Drivers,
     Ending,
@@ -78,6 +79,8 @@ class StepRunner(ABC):
     def _perform(self, driver: Driver, step: Step) -> Any:
         if isinstance(step, Ending):
             return driver.end(step)
+        if isinstance(step, Call):
+            return step.function()
         if isinstance(step, Pause):
             return driver.pause(step.seconds)
         return driver.perform(self._as_sent(step))

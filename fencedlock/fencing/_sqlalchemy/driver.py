@@ -1,10 +1,11 @@
 """The driver with which ``fence.transaction()`` begins and ends a transaction of SQLAlchemy."""
 
-from typing import Any
+from typing import Any, NoReturn
 
 from sqlalchemy import Connection
 
-from fencedlock.fencing._drivers.base import Ending, Statement, Steps
+from fencedlock.errors import ConfigurationError
+from fencedlock.fencing._drivers.base import Call, Ending, Statement, Steps
 from fencedlock.fencing._drivers.sqlalchemy import SQLAlchemyDriver
 from fencedlock.fencing._sqlalchemy.sessions import (
     call_with_connection,
@@ -16,7 +17,6 @@ from fencedlock.fencing._sqlalchemy.sessions import (
 class SessionDriver(SQLAlchemyDriver):
     """A session or a connection of either kind. A session has no connection until it begins."""
 
-    is_framework = True
     idle_hint = (
         ". (In SQLAlchemy, any query begins a transaction, and so does reading an attribute after "
         "a commit. In a test, give a session that is bound to an open transaction "
@@ -26,6 +26,9 @@ class SessionDriver(SQLAlchemyDriver):
     def __init__(self, fence: object, target: Any) -> None:
         super().__init__(resolved(fence, target, "transaction"))
         self.is_async = hasattr(self.connection, "run_sync")
+        name = "sync_session" if hasattr(self.connection, "sync_session") else "sync_connection"
+        self._blocking: Any = getattr(self.connection, name, None) or self.connection
+        """The session or connection that does the work, even for an asynchronous one."""
 
     @property
     def dialect(self) -> str:  # type: ignore[override]
@@ -34,24 +37,48 @@ class SessionDriver(SQLAlchemyDriver):
         return str(bind.dialect.name)
 
     def is_busy(self) -> bool:
-        bind = getattr(getattr(self.connection, "sync_session", self.connection), "bind", None)
+        bind = getattr(self._blocking, "bind", None)
         is_bound_to_open = isinstance(bind, Connection) and bind.in_transaction()
         return self.has_open_transaction() or (
             is_bound_to_open and not joins_outer_transaction(self.connection)
         )
 
-    def transaction(self, *, is_nested: bool) -> Any:
-        return self.connection.begin_nested() if is_nested else self.connection.begin()
+    def transaction(self) -> Any:
+        return self.connection.begin()
 
     def perform(self, statement: Statement) -> Any:
         return call_with_connection(
             self, self.connection, lambda core: SQLAlchemyDriver(core).perform(statement)
         )
 
-    def end_steps(self, ending: Ending) -> Steps:
-        if ending is Ending.COMMIT and hasattr(self.connection, "flush"):
-            yield ending
+    def begin_steps(self) -> Steps:
+        """Refuse ``commit()`` in the block. SQLAlchemy would save, and fail only afterwards.
 
-    def end(self, ending: Ending) -> Any:  # noqa: ARG002
-        """Only flush, so that a refusal of the fence does not look like a hook of the commit."""
-        return self.connection.flush()
+        The end of ``begin()`` does not call that method. An event would come too late for a
+        connection, which SQLAlchemy does not roll back after a failed commit.
+        """
+        own = vars(self._blocking)
+        self._own_commit = own.get("commit")
+        own["commit"] = _refuse_commit
+        yield from ()
+
+    def flush_steps(self) -> Steps:
+        """Flush now, so that a refusal of the fence does not look like a hook of the commit."""
+        if hasattr(self.connection, "flush"):
+            yield Call(self.connection.flush)
+
+    def end_steps(self, ending: Ending) -> Steps:
+        own = vars(self._blocking)
+        if own.get("commit") is _refuse_commit:
+            del own["commit"]
+            if self._own_commit is not None:  # such as a test's mock
+                own["commit"] = self._own_commit
+        if ending is Ending.ROLLBACK and self.has_open_transaction():
+            yield Call(self.connection.rollback)
+
+
+def _refuse_commit() -> NoReturn:
+    raise ConfigurationError(
+        "transaction() commits at the end of its block, and this call has saved nothing: remove "
+        "commit(), or call flush() if you need generated values"
+    )
