@@ -12,10 +12,7 @@ import fencedlock
 from fencedlock.fencing.sqlite import SQLiteFence
 
 fence = SQLiteFence()
-# Every write is checked, so a loss after the commit is not an error.
-lock = fencedlock.FairLock(
-    "invoice-numbers", ttl=2, raise_on_release_error=False
-)
+lock = fencedlock.FairLock("invoice-numbers", ttl=2)
 
 
 def connect(database):
@@ -23,15 +20,19 @@ def connect(database):
 
 
 def issue_invoice(db, customer, render):
+    """Issue the customer's invoice unless it exists, so a retry is safe."""
     with lock as token:
         with fence.transaction(db, token):
-            (last,) = db.execute("SELECT max(number) FROM invoices").fetchone()
-        number = (last or 0) + 1
+            numbers = dict(db.execute("SELECT customer, number FROM invoices"))
+        if customer in numbers:
+            return numbers[customer]
+        number = max(numbers.values(), default=0) + 1
 
         document = render(number, customer)  # slow, so not in a transaction
 
         with fence.transaction(db, token):
-            db.execute("INSERT INTO invoices VALUES (?, ?)", (number, document))
+            row = (number, customer, document)
+            db.execute("INSERT INTO invoices VALUES (?, ?, ?)", row)
     return number
 
 
@@ -53,7 +54,6 @@ def work(database, customer, render):
             try:
                 number = issue_invoice(db, customer, render)
             except fencedlock.StaleTokenError, fencedlock.LockLostError:
-                # Nothing was written, so it is safe to start again.
                 print(f"{customer}: write rejected, retrying", flush=True)
                 render = render_invoice  # do not freeze a second time
             else:
@@ -69,7 +69,7 @@ def start_worker(*args):
 
 def main(database):
     with connect(database) as db:
-        db.execute("CREATE TABLE invoices (number INTEGER, document TEXT)")
+        db.execute("CREATE TABLE invoices (number, customer, document)")
         fence.create(db)
 
     alice = start_worker(database, "alice", render_and_freeze)

@@ -2,7 +2,7 @@ from typing import Annotated
 
 import fencedlock
 from fastapi import Depends, FastAPI, HTTPException
-from fastapi.responses import JSONResponse
+from fencedlock.contrib.asgi import LockErrorMiddleware
 from fencedlock.contrib.fastapi import fenced
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from models import DATABASE_URL, Order
@@ -13,6 +13,7 @@ fencedlock.configure(DATABASE_URL)  # does not connect yet
 fence = PostgreSQLLockFence()
 engine = create_engine(DATABASE_URL)
 app = FastAPI()
+app.add_middleware(LockErrorMiddleware)
 
 
 def get_session():
@@ -25,11 +26,7 @@ def order_lock_name(order_id: int):
 
 
 Database = Annotated[Session, Depends(get_session)]
-# Every write is checked, so a loss after the commit is not an error.
-OrderToken = Annotated[
-    fencedlock.FencingToken,
-    fenced(order_lock_name, raise_on_release_error=False),
-]
+OrderToken = Annotated[fencedlock.FencingToken, fenced(order_lock_name)]
 
 
 @app.post("/orders", status_code=201)
@@ -50,10 +47,3 @@ def pay(order_id: int, amount: int, token: OrderToken, session: Database):
             raise HTTPException(422, "This amount is not due.")
         order.paid += amount
     return {"paid": order.paid}
-
-
-@app.exception_handler(fencedlock.StaleTokenError)
-@app.exception_handler(fencedlock.LockLostError)
-def conflict(_request, _error):
-    detail = "The order may have changed. Your payment was not saved."
-    return JSONResponse({"detail": detail}, 409)

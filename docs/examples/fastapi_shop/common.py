@@ -3,7 +3,7 @@ from contextlib import asynccontextmanager
 
 import fencedlock
 from fastapi import FastAPI
-from fastapi.responses import JSONResponse
+from fencedlock.contrib.asgi import LockErrorMiddleware
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -40,12 +40,7 @@ async def lifespan(_app):
 
 
 app = FastAPI(lifespan=lifespan)
-
-
-@app.exception_handler(fencedlock.StaleTokenError)
-@app.exception_handler(fencedlock.LockLostError)
-async def lost_lock(_request, _error):
-    return JSONResponse({"detail": "Reload the order, and retry."}, 409)
+app.add_middleware(LockErrorMiddleware)
 
 
 if __name__ == "__main__":  # creates the tables and some sample data

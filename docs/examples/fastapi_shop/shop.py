@@ -33,9 +33,7 @@ def order_lock(order_id: int, _user: Login):  # no lock without a login
     return f"orders/{order_id}"
 
 
-Token = Annotated[
-    FencingToken, fenced(order_lock, timeout=5, raise_on_release_error=False)
-]
+Token = Annotated[FencingToken, fenced(order_lock, timeout=5)]
 
 
 def charge(amount, idempotency_key):

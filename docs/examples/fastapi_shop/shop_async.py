@@ -33,9 +33,7 @@ async def order_lock(order_id: int, _user: Login):
     return f"orders/{order_id}"
 
 
-Token = Annotated[
-    FencingToken, fenced(order_lock, timeout=5, raise_on_release_error=False)
-]
+Token = Annotated[FencingToken, fenced(order_lock, timeout=5)]
 
 
 async def charge(amount, idempotency_key):
@@ -45,7 +43,6 @@ async def charge(amount, idempotency_key):
 @app.post("/orders/{order_id}/pay")
 async def pay(order_id: int, user: Login, token: Token, session: Database):
     async with fence.transaction(session, token):
-        await session.refresh(user)  # each check expires the loaded objects
         order = await session.get(Order, order_id)
         if order is None or order.user_id != user.id:
             raise HTTPException(404)
@@ -56,6 +53,6 @@ async def pay(order_id: int, user: Login, token: Token, session: Database):
     await charge(order.total, idempotency_key=f"order-{order_id}")
 
     async with fence.transaction(session, token):
-        await session.refresh(order)
+        await session.refresh(order)  # each check expires the loaded objects
         order.status = "paid"
     return {"status": "paid"}
