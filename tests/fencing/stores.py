@@ -348,7 +348,7 @@ def sqlalchemy_url(kind: str, database: Database, driver: str) -> Any:
             query={"unix_socket": database["unix_socket"]},
         )
     pytest.importorskip(driver, exc_type=ImportError)
-    query = {"host": database["host"]}
+    query = {name: database[name] for name in ("host", "port") if name in database}
     if driver == "pg8000":
         query = {"unix_sock": f"{database['host']}/.s.PGSQL.5432"}
     return URL.create(
@@ -558,6 +558,7 @@ def django_alias(kind: str, database: Database) -> str:
                 "NAME": database["dbname"],
                 "USER": database["user"],
                 "HOST": database["host"],
+                "PORT": database.get("port", ""),
             }
         connections.settings[alias] = connections.configure_settings(
             {"default": {}, alias: options}

@@ -496,6 +496,6 @@ def test_a_check_that_gives_up_says_how_to_find_the_blocker(connect, protected):
         FENCE.check(waiter, NEW)
     waiter.rollback()
     (note,) = caught.value.__notes__
-    query = note.partition("run: ")[2].partition(". pg_terminate")[0]
+    query = note.partition("run: ")[2].partition(". If it is frozen")[0]
     assert [pid for pid, *_ in waiter.execute(query)] == [frozen.info.backend_pid]
     frozen.commit()

@@ -79,19 +79,22 @@ class Shop:
         eventually(lambda: not self.client.inspect(self.name).locked)
 
 
-def on_each_driver(test):
-    """Run a blocking test in one task, if its driver is asynchronous."""
+def on_drivers(*setups):
+    """Run a blocking test with these setups. With an asynchronous driver, it runs in one task."""
 
-    @wraps(test)
-    def run(shop, **others):
-        if not shop.is_async:
-            return test(shop, **others)
-        wait = shop.store.wait
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(shop.store, "wait", await_)
-            return wait(greenlet_spawn(test, shop, **others))
+    def decorate(test):
+        @wraps(test)
+        def run(shop, **others):
+            if not shop.is_async:
+                return test(shop, **others)
+            wait = shop.store.wait
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(shop.store, "wait", await_)
+                return wait(greenlet_spawn(test, shop, **others))
 
-    return pytest.mark.parametrize("shop", SETUPS, indirect=True)(run)
+        return only(*setups)(run)
+
+    return decorate
 
 
 @pytest.fixture
@@ -122,6 +125,9 @@ def shop(request, open_store, name):
 
 def only(*drivers):
     return pytest.mark.parametrize("shop", drivers, indirect=True)
+
+
+on_each_driver = on_drivers(*SETUPS)
 
 
 @on_each_driver
@@ -187,18 +193,110 @@ def test_a_block_that_ends_or_breaks_its_transaction_does_not_end_normally(shop)
     shop.assert_usable()
 
 
-@on_each_driver
-def test_a_nested_statement_is_a_savepoint(shop):
+@only("django-postgresql", "django-sqlite", "django-mysql", "django-postgresql with the locks")
+def test_in_django_a_nested_statement_is_a_savepoint(shop):
     with shop.transaction() as token:
         with shop.transaction(token):
             shop.add()
         with pytest.raises(KeyError), shop.transaction():
             shop.add()
             raise KeyError
-        if not isinstance(shop.store, Django):
-            with pytest.raises(ConfigurationError, match="MultiLock"):
-                with shop.transaction(shop.api.RLock("other", client=shop.client)):
-                    pass
+        assert shop.committed() == 0
+    assert shop.committed() == 1
+
+
+@on_drivers(*[each for each in SETUPS if "django" not in str(each)])
+def test_outside_django_a_nested_statement_is_refused_before_any_wait(shop):
+    with hold_elsewhere("busy", client=shop.client), shop.transaction() as token:
+        shop.add()
+        others = [shop.api.Lock(name, client=shop.client) for name in (shop.name, "busy")]
+        for inner in token, shop.lock, *others:
+            with pytest.raises(ConfigurationError, match="does not nest"), shop.transaction(inner):
+                pytest.fail("the block has run")
+    assert shop.committed() == 1
+
+
+@only("sqlite3", "psycopg", "sqlalchemy-postgresql")
+def test_a_statement_after_an_abandoned_generator_does_not_end_normally(shop):
+    def rows(token):
+        with shop.transaction(token):
+            yield from "ab"
+
+    with shop.lock as token:
+        abandoned = rows(token)
+        next(abandoned)
+        with pytest.raises(ConfigurationError, match="close the generator"):
+            with shop.transaction(token):
+                shop.add()
+        abandoned.close()
+    shop.assert_usable()
+
+
+@only("asyncpg", "aiosqlite")
+def test_tasks_that_share_a_connection_and_a_lock_take_turns(shop):
+    async def add(has_entered):
+        async with shop.store.fence.transaction(shop.db, shop.lock):
+            has_entered.set()
+            await shop.db.execute(ADD)
+
+    async def scene():
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(3):
+                has_entered = asyncio.Event()
+                tasks.create_task(add(has_entered))
+                await has_entered.wait()
+
+    shop.store.wait(scene())
+    assert shop.committed() == 3
+
+
+@on_drivers("sqlite3", "asyncpg", "django-postgresql", "psycopg with the locks")
+def test_the_token_of_a_job_is_checked_together_with_the_lock(shop):
+    job_lock = shop.api.Lock(f"{shop.name}/job", client=shop.client, raise_on_release_error=False)
+    with shop.entering(job_lock) as job:
+        with shop.transaction(under=job) as token:
+            shop.add()
+        assert (token.lock, shop.committed()) == (shop.name, 1)
+        with pytest.raises(ConfigurationError, match="under="):
+            with shop.transaction(under=job, resource="r"):
+                pass
+        lose(job_lock)
+        with hold_elsewhere(job_lock) as later, shop.transaction(later):
+            pass
+        with pytest.raises(StaleTokenError), shop.transaction(under=job):
+            pytest.fail("the block has run")
+    shop.assert_usable()
+
+
+@on_drivers("sqlite3", "asyncpg", "django-postgresql")
+def test_the_loss_of_a_jobs_lock_prevents_the_commit(shop):
+    job_lock = shop.api.Lock(f"{shop.name}/job", client=shop.client, raise_on_release_error=False)
+    with shop.entering(job_lock) as job:
+        with pytest.raises(LockLostError, match="This transaction"), shop.transaction(under=job):
+            shop.add()
+            lose(job_lock)
+    assert shop.committed() == 0
+
+
+@on_drivers(*[each for each in STORES if "sqlalchemy" in each])
+def test_a_commit_of_sqlalchemy_in_the_block_is_refused_before_it_saves(shop):
+    with pytest.raises(ConfigurationError, match="has saved nothing"), shop.transaction():
+        shop.add()
+        shop.store.commit()
+    assert shop.committed() == 0
+    shop.assert_usable()
+    shop.add()
+    shop.store.commit()
+    assert shop.committed() == 2
+
+
+@only("sqlalchemy-postgresql")
+def test_a_commit_of_a_core_connection_is_refused_and_a_savepoint_is_not(shop):
+    with shop.store.engine.connect() as db, shop.store.fence.transaction(db, shop.lock):
+        with db.begin_nested():
+            db.exec_driver_sql(ADD)
+        with pytest.raises(ConfigurationError, match="has saved nothing"):
+            db.commit()
         assert shop.committed() == 0
     assert shop.committed() == 1
 
@@ -238,6 +336,11 @@ def test_arguments_that_do_not_fit_are_refused(shop):
     for lock in fencedlock.asyncio.RLock(shop.name, client=shop.client), shop.name, 7:
         with pytest.raises(TypeError, match="takes a lock or a token"), shop.transaction(lock):
             pass
+    with pytest.raises(TypeError, match="pass MultiLock"), shop.transaction([shop.lock]):
+        pass
+    with pytest.raises(TypeError, match="needs the whole FencingToken"):
+        with shop.transaction(under=shop.lock):
+            pass
     with pytest.raises(TypeError, match="takes a connection"):
         shop.store.fence.transaction(shop.db.cursor(), shop.lock)
 
@@ -254,7 +357,7 @@ def test_the_statement_works_in_an_exit_stack_and_only_once(shop):
 
 
 @only("psycopg", "sqlite3", "sqlalchemy-postgresql")
-def test_a_dropped_statement_does_not_turn_the_next_one_into_a_savepoint(shop):
+def test_a_dropped_statement_does_not_block_the_next_one(shop):
     gc.disable()
     try:
         ExitStack().enter_context(shop.store.fence.transaction(shop.db, shop.lock))

@@ -70,11 +70,10 @@ def test_a_loss_before_the_commit_rolls_back(db, client, name):
     assert committed(db) == 0
 
 
-def test_a_nested_block_that_raises_is_undone_alone(db, client, name):
+def test_a_nested_statement_is_refused(db, client, name):
     lock = fencedlock.RLock(name, client=client)
     with FENCE.transaction(db, lock):
         write(db)
-        with pytest.raises(KeyError), FENCE.transaction(db, lock):
+        with pytest.raises(fencedlock.ConfigurationError), FENCE.transaction(db, lock):
             write(db)
-            raise KeyError
     assert committed(db) == 1

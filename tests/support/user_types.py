@@ -49,6 +49,8 @@ async def a_transaction_gives_what_its_lock_gives(
         assert_type(token, fencedlock.FencingToken)
     with fence.transaction(db, fencedlock.MultiLock([lock])) as tokens:
         assert_type(tokens, tuple[fencedlock.FencingToken, ...])
+    with fence.transaction(db, lock, under=tokens) as of_lock:
+        assert_type(of_lock, fencedlock.FencingToken)
     with fence.transaction(db, token) as same:
         assert_type(same, fencedlock.FencingToken)
     async with fence.transaction(async_db, fencedlock.asyncio.RLock("x")) as async_token:

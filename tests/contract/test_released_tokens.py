@@ -1,0 +1,147 @@
+"""``transaction()`` rejects a token whose hold this process has released, and no valid token."""
+
+import copy
+import dataclasses
+import os
+import pickle
+import sqlite3
+import threading
+import weakref
+from contextlib import closing
+
+import pytest
+
+import fencedlock
+from fencedlock.fencing.sqlite import SQLiteFence
+from fencedlock.testing import hold_elsewhere, lose
+from tests.support.waiting import collect_garbage, eventually
+
+FENCE = SQLiteFence()
+
+
+@pytest.fixture
+def client(backend, connect):
+    return connect(backend.url)
+
+
+def commits(token, inside=lambda: None):
+    """Return False if the token is stale, although the fence has seen no other token."""
+    with closing(sqlite3.connect(":memory:", autocommit=True)) as db:
+        FENCE.create(db)
+        try:
+            with FENCE.transaction(db, token):
+                inside()
+        except fencedlock.StaleTokenError as error:
+            assert "this process has released the lock" in str(error)
+            return False
+    return True
+
+
+KINDS = {
+    "RLock": fencedlock.RLock,
+    "FairLock": fencedlock.FairLock,
+    "Lock": fencedlock.Lock,
+    "MultiLock": lambda *args, **options: fencedlock.MultiLock([fencedlock.Lock(*args, **options)]),
+    "reader": lambda *args, **options: fencedlock.RWLock(*args, **options).read,
+    "writer": lambda *args, **options: fencedlock.RWLock(*args, **options).write,
+    "semaphore": lambda name, **options: fencedlock.Semaphore(name, 2, **options),
+}
+
+
+@pytest.mark.needs("shared")
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_token_is_stale_after_its_release(kind, client, name):
+    lock = KINDS[kind](name, client=client)
+    with lock as entered:
+        token = getattr(entered, "token", entered)
+        assert commits(token)
+    assert not commits(token, inside=lambda: pytest.fail("the block has run"))
+
+
+def test_a_later_hold_does_not_revive_a_token(client, name):
+    lock = fencedlock.RLock(name, client=client, raise_on_release_error=False)
+    with lock as released:
+        pass
+    with lock as lost:
+        assert not commits(released)
+        lose(name)
+    assert not commits(lost)
+
+
+def test_the_token_of_a_thread_that_has_ended_without_a_release_is_stale(client, name):
+    lock = fencedlock.RLock(name, client=client, ttl=2)
+    tokens = []
+    thread = threading.Thread(target=lambda: lock.acquire() and tokens.append(lock.token))
+    thread.start()
+    thread.join()
+    eventually(lambda: not lock.locked())
+    assert not commits(tokens[0])
+
+
+def test_a_token_is_valid_while_its_hold_lasts(client, name):
+    lock = fencedlock.RLock(name, client=client)
+    with lock:
+        with lock as reentered:
+            pass
+        assert commits(reentered)
+    with hold_elsewhere(name, client=client) as token:
+        assert commits(token)
+    lock.acquire()
+    assert commits(lock.token, inside=lock.release)
+
+
+@pytest.mark.needs("detach")
+def test_a_detached_token_stays_valid(client, name):
+    with (lock := fencedlock.Lock(name, client=client)) as token:
+        secret = lock.detach()
+    with lock.attaching(secret):
+        pass
+    assert commits(token)
+
+
+@pytest.mark.needs("shared")
+def test_the_token_of_overlapping_readers_is_valid_until_the_last_has_left(client, name):
+    read = fencedlock.RWLock(name, client=client).read
+    has_entered, may_leave = threading.Event(), threading.Event()
+
+    def read_too():
+        with read:
+            has_entered.set()
+            may_leave.wait(60)
+
+    thread = threading.Thread(target=read_too)
+    with read as token:
+        thread.start()
+        assert has_entered.wait(60)
+    was_valid = commits(token)
+    may_leave.set()
+    thread.join()
+    assert (was_valid, commits(token)) == (True, False)
+
+
+@pytest.mark.server_independent
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this system can't fork")
+def test_a_forked_child_does_not_make_the_token_of_its_parent_stale(client, name):
+    lock = fencedlock.RLock(name, client=client, raise_on_release_error=False)
+    with lock as token:
+        if not (child := os.fork()):
+            status = 1
+            try:
+                lock.release()
+                status = 0 if commits(token) else 1
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.server_independent
+def test_a_token_is_still_a_plain_value_that_keeps_no_client_alive(backend, name):
+    with fencedlock.connect(backend.url) as client, fencedlock.Lock(name, client=client) as token:
+        state = weakref.ref(client._state)
+    del client
+    eventually(lambda: collect_garbage() or state() is None)
+    plain = fencedlock.FencingToken(name, int(token))
+    assert (token, hash(token), repr(token)) == (plain, hash(plain), repr(plain))
+    assert pickle.dumps(token) == pickle.dumps(plain)
+    assert dataclasses.asdict(token) == {"lock": name, "value": int(token)}
+    assert commits(copy.deepcopy(token))  # Only the fence can judge a copy.
