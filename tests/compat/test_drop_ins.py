@@ -20,6 +20,7 @@ import fencedlock
 from fencedlock.compat import _steps as steps
 from fencedlock.compat import redis_lock, redis_py
 from fencedlock.compat._keys import _ISSUE_TOKEN, TOKEN_KEY, _is_lasting
+from tests.contract.test_released_tokens import commits
 from tests.support.drop_ins import DROP_INS, NOT_OWNED, Locks, each_of, original_of
 from tests.support.fixture_types import NewProxy, NewRedis
 from tests.support.proxy import HOLD, HOLD_AND_CUT
@@ -38,6 +39,16 @@ def test_original_and_drop_in_locks_exclude_each_other(cls: type, locks: Locks) 
         assert not competitor.acquire()
         locks(type(competitor.lock)).adopt(holder).release()
         assert not holder.owned()
+
+
+@each_of(*DROP_INS)
+def test_a_transaction_rejects_the_token_after_its_release(cls: type, locks: Locks) -> None:
+    lock = locks(cls)
+    assert lock.acquire()
+    token = lock.token
+    assert commits(token)
+    lock.release()
+    assert not commits(token)
 
 
 @each_of(*DROP_INS)

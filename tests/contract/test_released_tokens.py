@@ -12,6 +12,7 @@ from contextlib import closing
 import pytest
 
 import fencedlock
+from fencedlock._core.capabilities import Feature
 from fencedlock.fencing.sqlite import SQLiteFence
 from fencedlock.testing import hold_elsewhere, lose
 from tests.support.waiting import collect_garbage, eventually
@@ -48,7 +49,7 @@ KINDS = {
 }
 
 
-@pytest.mark.needs("shared")
+@pytest.mark.needs(Feature.SHARED_LOCKS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_token_is_stale_after_its_release(kind, client, name):
     lock = KINDS[kind](name, client=client)
@@ -90,7 +91,7 @@ def test_a_token_is_valid_while_its_hold_lasts(client, name):
     assert commits(lock.token, inside=lock.release)
 
 
-@pytest.mark.needs("detach")
+@pytest.mark.needs(Feature.DETACH)
 def test_a_detached_token_stays_valid(client, name):
     with (lock := fencedlock.Lock(name, client=client)) as token:
         secret = lock.detach()
@@ -99,7 +100,7 @@ def test_a_detached_token_stays_valid(client, name):
     assert commits(token)
 
 
-@pytest.mark.needs("shared")
+@pytest.mark.needs(Feature.SHARED_LOCKS)
 def test_the_token_of_overlapping_readers_is_valid_until_the_last_has_left(client, name):
     read = fencedlock.RWLock(name, client=client).read
     has_entered, may_leave = threading.Event(), threading.Event()

@@ -102,7 +102,7 @@ def test_a_blocker_without_a_label_is_not_guessed(database, client, name):
         old.execute("INSERT INTO fences VALUES (%s, 0)", [name])
         lock = fencedlock.Lock(name, client=client).within(0)
         with blocking(database, "another resource"):
-            with pytest.raises(AcquireTimeoutError, match="another open transaction.* To find its"):
+            with pytest.raises(AcquireTimeoutError, match="blocked by another open transaction"):
                 with FENCE.transaction(db, lock):
                     pass
 

@@ -10,6 +10,7 @@ from fencedlock.fencing.postgresql import PostgreSQLFence
 from fencedlock.testing import hold_elsewhere, lose
 from tests.fencing.conftest import new_database  # noqa: F401
 from tests.integrations.payments import STEPS, Shop, on_django, on_fastapi
+from tests.support.servers import free_port
 from tests.support.waiting import eventually, reaches
 
 # ruff: noqa: F811 - the fixture is imported
@@ -69,7 +70,7 @@ class Faults:
                 lose(name)
 
     def outage(self, _step, stack):
-        self._link.switch(1)  # Nothing listens on this port of the loopback address.
+        self._link.switch(free_port())
         self._link.cut()
         stack.callback(eventually, lambda: reaches(self._shop.client))
         stack.callback(self._link.switch, self._server.port)
@@ -128,7 +129,7 @@ def test_no_payment_is_applied_twice(way, shop):
     serving = {"django": on_django, "fastapi": on_fastapi}[framework]
     statuses = {fault: [] for fault in WAYS[way]}
     with serving(shop, variant) as post:
-        for fault in statuses:
+        for fault in WAYS[way]:
             for step in STEPS:
                 shop.books.execute("TRUNCATE payments")
                 status = first_status(shop, post, fault, step)
