@@ -1,9 +1,11 @@
 """``transaction()`` rejects a token whose hold this process has released, and no valid token."""
 
+import asyncio
 import copy
 import dataclasses
 import os
 import pickle
+import selectors
 import sqlite3
 import threading
 import weakref
@@ -12,7 +14,9 @@ from contextlib import closing
 import pytest
 
 import fencedlock
+import fencedlock.asyncio
 from fencedlock._core.capabilities import Feature
+from fencedlock.fencing._checks import holds_with
 from fencedlock.fencing.sqlite import SQLiteFence
 from fencedlock.testing import hold_elsewhere, lose
 from tests.support.waiting import collect_garbage, eventually
@@ -75,7 +79,7 @@ def test_the_token_of_a_thread_that_has_ended_without_a_release_is_stale(client,
     thread = threading.Thread(target=lambda: lock.acquire() and tokens.append(lock.token))
     thread.start()
     thread.join()
-    eventually(lambda: not lock.locked())
+    eventually(lambda: not lock.locked() and not holds_with(tokens[0]))
     assert not commits(tokens[0])
 
 
@@ -123,16 +127,29 @@ def test_the_token_of_overlapping_readers_is_valid_until_the_last_has_left(clien
 @pytest.mark.server_independent
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system can't fork")
 def test_a_forked_child_does_not_make_the_token_of_its_parent_stale(client, name):
-    lock = fencedlock.RLock(name, client=client, raise_on_release_error=False)
-    with lock as token:
+    """A task's hold survives in the child, which can therefore release its copy."""
+    lock = fencedlock.asyncio.Lock(name, client=client, raise_on_release_error=False)
+
+    async def acquire():
+        await lock.acquire()
+        return lock.token
+
+    async def release():
+        await lock.release()
+
+    # The two processes would share the registrations of the default selector.
+    with closing(asyncio.SelectorEventLoop(selectors.PollSelector())) as loop:
+        token = loop.run_until_complete(acquire())
         if not (child := os.fork()):
             status = 1
             try:
-                lock.release()
+                loop.run_until_complete(release())
                 status = 0 if commits(token) else 1
             finally:
                 os._exit(status)
         assert os.waitpid(child, 0)[1] == 0
+        loop.run_until_complete(release())
+    assert not commits(token)
 
 
 @pytest.mark.server_independent
