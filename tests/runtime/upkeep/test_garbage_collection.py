@@ -5,6 +5,8 @@ import contextlib
 import gc
 import os
 import pickle
+import subprocess
+import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +20,7 @@ from fencedlock._platform.clock import Deadline
 from fencedlock._runtime.upkeep.lifecycle import close_by_force
 from tests.runtime import helpers
 from tests.support.fixture_types import Connect
+from tests.support.programs import ROOT
 from tests.support.servers import LockServer
 from tests.support.waiting import collect_garbage, eventually, wait_for_heartbeat
 
@@ -139,6 +142,13 @@ def test_collecting_a_client_stops_its_heartbeat_thread(server: LockServer, name
     collect_garbage()
     heartbeat.wait(Deadline(10))
     assert heartbeat._worker.ended.is_set()
+
+
+def test_a_client_that_outlives_the_librarys_modules_ends_silently() -> None:
+    """The cache of another package can keep a client until the end of the interpreter."""
+    code = "import os, sys, fencedlock; os.kept = fencedlock.connect('memory://'), {**sys.modules}"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, cwd=ROOT, check=True)
+    assert done.stderr == b""
 
 
 def test_unpickled_locks_share_a_client_that_survives_their_collection(
