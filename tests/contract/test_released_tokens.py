@@ -128,27 +128,29 @@ def test_the_token_of_overlapping_readers_is_valid_until_the_last_has_left(clien
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system can't fork")
 def test_a_forked_child_does_not_make_the_token_of_its_parent_stale(client, name):
     """A task's hold survives in the child, which can therefore release its copy."""
-    lock = fencedlock.asyncio.Lock(name, client=client, raise_on_release_error=False)
+    lock = fencedlock.asyncio.RLock(name, client=client, raise_on_release_error=False)
+    may_leave = asyncio.Event()
 
-    async def acquire():
-        await lock.acquire()
-        return lock.token
-
-    async def release():
-        await lock.release()
+    async def hold(entered):
+        async with lock as token:
+            entered.set_result(token)
+            await may_leave.wait()
 
     # The two processes would share the registrations of the default selector.
     with closing(asyncio.SelectorEventLoop(selectors.PollSelector())) as loop:
-        token = loop.run_until_complete(acquire())
+        entered = loop.create_future()
+        holder = loop.create_task(hold(entered))
+        token = loop.run_until_complete(entered)
+        may_leave.set()
         if not (child := os.fork()):
             status = 1
             try:
-                loop.run_until_complete(release())
+                loop.run_until_complete(holder)
                 status = 0 if commits(token) else 1
             finally:
                 os._exit(status)
         assert os.waitpid(child, 0)[1] == 0
-        loop.run_until_complete(release())
+        loop.run_until_complete(holder)
     assert not commits(token)
 
 
