@@ -38,6 +38,7 @@ Database = Annotated[Session, Depends(get_session)]
 
 @app.post("/transfers")
 def transfer(source: int, target: int, amount: int, session: Database):
+    # FairLock serves requests in order, and MultiLock can't deadlock.
     locks = MultiLock(FairLock(f"wallets/{each}") for each in {source, target})
     with fence.transaction(session, locks.within(5)):
         payer = session.get(Wallet, source)

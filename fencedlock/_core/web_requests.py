@@ -20,6 +20,8 @@ class WebRequest:
         self._unsettled: set[object] = set()
         """A mark for each ``transaction()`` that is running, or that an outer commit may save."""
         self._has_committed = False
+        self.refused_with: int | None = None
+        """The status with which the library has decided to invite a retry."""
 
     @property
     def is_open(self) -> bool:
@@ -37,6 +39,10 @@ class WebRequest:
         follower = object()
         self._followers.add(follower)
         return partial(self._followers.discard, follower)
+
+    def refuse(self, status: int) -> None:
+        """Record that the response is going to invite a retry."""
+        self.refused_with = status
 
     def begin(self, mark: object) -> None:
         """Record that a ``transaction()`` has begun."""

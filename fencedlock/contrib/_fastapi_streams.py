@@ -39,14 +39,16 @@ class StreamEnd:
             ends[of_request] = cls(of_request)
         return ends[of_request]
 
-    def take_over(self, hold: AsyncExitStack) -> bool:
+    def take_over(self, hold: AsyncExitStack, *, has_failed: bool) -> bool:
         """If the response is a stream, move a lock's exit behind it and return True.
 
-        Call this while FastAPI ends the endpoint's stack. An unknown response counts as a stream.
+        Call this while FastAPI ends the endpoint's stack, even with an error, because FastAPI may
+        already be running the stream. Without an error, an unknown response counts as a stream.
         """
         if self._releases is None:
             response = _response_about_to_be_sent()
-            if response is not None and not has_lazy_body(response):
+            is_stream = not has_failed if response is None else has_lazy_body(response)
+            if not is_stream:
                 return False
             self._releases = self._arrange(response)
         self._releases.push_async_exit(hold.pop_all())

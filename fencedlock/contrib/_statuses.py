@@ -41,6 +41,7 @@ def refusal_for(request: WebRequest, error: Exception, retry_seconds: int = 1) -
         case _:
             return None
     if not request.may_have_committed:
+        request.refuse(refusal.status)
         return refusal
     note = (
         f"The response is not {refusal.status}, which would invite a retry, because a "
@@ -50,3 +51,15 @@ def refusal_for(request: WebRequest, error: Exception, retry_seconds: int = 1) -
     if note not in getattr(error, "__notes__", ()):  # It may pass fenced() and a middleware.
         error.add_note(note)
     return None
+
+
+def raise_if_outdated(request: WebRequest, status: int) -> None:
+    """Raise RuntimeError for a refusal that is about to be sent, if it is no longer true.
+
+    A dependency or an inner middleware can commit while the refusal passes it.
+    """
+    if status == request.refused_with and request.may_have_committed:
+        raise RuntimeError(
+            f"a lock's error was going to give status {status}, which invites a retry, but a "
+            "transaction() of this request has committed since"
+        )

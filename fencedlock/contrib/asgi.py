@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from fencedlock._core.web_requests import following_request
-from fencedlock.contrib._statuses import Refusal, refusal_for
+from fencedlock.contrib._statuses import Refusal, raise_if_outdated, refusal_for
 
 __all__ = ["LockErrorMiddleware"]
 
@@ -19,8 +19,12 @@ class LockErrorMiddleware:
     Otherwise the error stays an exception, which gives status 500. See :ref:`http-statuses`.
 
     The response does not name the lock or its holder, but the log does. Your own exception handlers
-    come first, so do not register any for these errors. Add this middleware after any middleware
-    that calls ``transaction()``, and to each mounted application too. WebSockets pass unchanged.
+    come first, so do not register any for these errors. An error inside an ``ExceptionGroup`` gives
+    status 500, and WebSockets pass unchanged.
+
+    Add this middleware after any middleware that calls ``transaction()``, and before
+    ``CORSMiddleware``, so that its responses get those headers. Add it to each mounted application
+    too.
 
     Args:
         app: The ASGI application.
@@ -45,6 +49,7 @@ class LockErrorMiddleware:
         async def send_and_watch(message: Any) -> None:
             nonlocal has_responded
             if message["type"] == "http.response.start":
+                raise_if_outdated(request, message["status"])
                 has_responded = True
                 stop_following()  # Background tasks inherit the context, and run after this.
             await send(message)

@@ -291,6 +291,15 @@ def test_a_commit_of_sqlalchemy_in_the_block_is_refused_before_it_saves(shop):
 
 
 @only("sqlalchemy-postgresql")
+def test_a_commit_of_the_sessions_connection_is_refused(shop):
+    with pytest.raises(ConfigurationError, match="has saved nothing"), shop.transaction():
+        shop.add()
+        shop.db.connection().commit()
+    assert shop.committed() == 0
+    shop.assert_usable()
+
+
+@only("sqlalchemy-postgresql")
 def test_a_commit_of_a_core_connection_is_refused_and_a_savepoint_is_not(shop):
     with shop.store.engine.connect() as db, shop.store.fence.transaction(db, shop.lock):
         with db.begin_nested():

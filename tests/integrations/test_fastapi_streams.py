@@ -326,6 +326,35 @@ def test_an_unknown_response_keeps_the_lock_to_its_end(client, name, monkeypatch
     assert is_free(client, name)
 
 
+def test_events_that_have_begun_keep_the_lock_if_a_dependency_fails(spec, client, name):
+    """FastAPI starts the task for server-sent events before it ends such a dependency."""
+    lock = fenced(name, client=client)
+    has_begun = asyncio.Event()
+    was_held = []
+
+    async def failing(_token=lock):
+        yield
+        await has_begun.wait()
+        raise ZeroDivisionError
+
+    dependency = fastapi.Depends(failing, scope="function")
+
+    async def endpoint(_failing=dependency):
+        try:
+            has_begun.set()
+            await asyncio.Event().wait()
+            yield "word"
+        finally:
+            was_held.append(client.inspect(name).locked)
+
+    app = fastapi.FastAPI()
+    app.get("/", response_class=EventSourceResponse)(endpoint)
+    with pytest.RaisesGroup(ZeroDivisionError, allow_unwrapped=True):
+        asyncio.run(serve_one(app, spec))
+    assert was_held == [True]
+    assert is_free(client, name)
+
+
 def test_a_lock_that_is_already_lost_gives_409_and_no_stream(spec, client, name):
     lock = fenced(name, client=client)
 

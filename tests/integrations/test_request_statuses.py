@@ -109,6 +109,22 @@ def test_the_error_says_once_why_it_is_no_423(till):
     assert note.startswith("The response is not 423")
 
 
+def test_a_dependency_that_commits_while_the_423_passes_it_counts(till):
+    def metered():
+        try:
+            yield
+        finally:
+            till.pay()
+
+    lock = fenced("busy", timeout=0, client=till.client)
+    metering = Depends(metered)
+    assert (status_of(lambda _metered=metering, _token=lock: None), till.count()) == (500, 1)
+
+
+def test_the_applications_own_status_is_kept_after_a_commit(till):
+    assert status_of(lambda: till.pay() or Response(status_code=409)) == 409
+
+
 def test_a_transaction_that_was_rolled_back_does_not_count(till):
     def endpoint():
         with suppress(ZeroDivisionError):
@@ -275,6 +291,29 @@ def test_a_savepoint_that_was_rolled_back_does_not_count(paid_before, status, ba
                 raise KeyError
 
     assert (django_status(bank, work), bank.balance()) == (status, paid_before)
+
+
+def metering(get_response):
+    """A middleware that commits after the view."""
+
+    def call(request):
+        response = get_response(request)
+        request.meter()
+        return response
+
+    return call
+
+
+def test_an_inner_middleware_that_commits_while_the_423_passes_it_counts(bank):
+    def view(request):
+        request.meter = lambda: pay(bank)
+        with bank.lock("busy").within(0):
+            return HttpResponse()
+
+    inner = test.modify_settings(MIDDLEWARE={"append": f"{__name__}.metering"})
+    with django_serving(view), inner, hold_elsewhere("busy", client=bank.client):
+        status = test.Client(raise_request_exception=False).post("/").status_code
+    assert (status, bank.balance()) == (500, 1)
 
 
 def test_a_rollback_after_the_commit_does_not_undo_it(bank):

@@ -1,5 +1,6 @@
 """The driver with which ``fence.transaction()`` begins and ends a transaction of SQLAlchemy."""
 
+from functools import partial
 from typing import Any, NoReturn
 
 from sqlalchemy import Connection
@@ -29,6 +30,8 @@ class SessionDriver(SQLAlchemyDriver):
         name = "sync_session" if hasattr(self.connection, "sync_session") else "sync_connection"
         self._blocking: Any = getattr(self.connection, name, None) or self.connection
         """The session or connection that does the work, even for an asynchronous one."""
+        self._earlier_commits: dict[object, object] = {}
+        """The objects whose ``commit()`` is refused, each with its own value, such as a mock."""
 
     @property
     def dialect(self) -> str:  # type: ignore[override]
@@ -57,10 +60,13 @@ class SessionDriver(SQLAlchemyDriver):
         The end of ``begin()`` does not call that method. An event would come too late for a
         connection, which SQLAlchemy does not roll back after a failed commit.
         """
-        own = vars(self._blocking)
-        self._own_commit = own.get("commit")
-        own["commit"] = _refuse_commit
-        yield from ()
+        self._replace_commit(self._blocking)
+        if not isinstance(self._blocking, Connection):
+            yield Call(partial(call_with_connection, self, self.connection, self._replace_commit))
+
+    def _replace_commit(self, target: object) -> None:
+        self._earlier_commits[target] = vars(target).get("commit")
+        vars(target)["commit"] = _refuse_commit
 
     def flush_steps(self) -> Steps:
         """Flush now, so that a refusal of the fence does not look like a hook of the commit."""
@@ -68,11 +74,11 @@ class SessionDriver(SQLAlchemyDriver):
             yield Call(self.connection.flush)
 
     def end_steps(self, ending: Ending) -> Steps:
-        own = vars(self._blocking)
-        if own.get("commit") is _refuse_commit:
-            del own["commit"]
-            if self._own_commit is not None:  # such as a test's mock
-                own["commit"] = self._own_commit
+        for target, earlier in self._earlier_commits.items():
+            vars(target).pop("commit", None)
+            if earlier is not None:
+                vars(target)["commit"] = earlier
+        self._earlier_commits.clear()
         if ending is Ending.ROLLBACK and self.has_open_transaction():
             yield Call(self.connection.rollback)
 

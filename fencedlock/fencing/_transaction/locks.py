@@ -17,7 +17,7 @@ class Locks:
     """The arguments ``lock`` and ``under``.
 
     Raises:
-        TypeError: ``lock`` is a list of locks, or ``under`` is not a token.
+        TypeError: ``lock`` is a list of locks, or ``under`` provides no token.
     """
 
     def __init__(self, lock: Any, under: Any) -> None:

@@ -104,7 +104,7 @@ class HasTransaction:
                 a ``MultiLock``, ``under`` or ``PostgreSQLLockFence``.
             under: The token of another lock that you hold, such as the lock of a whole job, or a
                 tuple of tokens. They are checked too, and their loss also prevents the commit.
-                Defaults to None.
+                With a fence table, statements under one token take turns. Defaults to None.
 
         Returns:
             A context manager that provides what ``with lock`` provides. With an asynchronous
@@ -112,16 +112,17 @@ class HasTransaction:
 
         Raises:
             AcquireTimeoutError: The lock was still busy when its timeout expired. With a fence
-                table on PostgreSQL, that timeout also covers the check's wait for another
-                transaction, which gets at least one second. For the token of FastAPI's
-                ``fenced()``, each check gets that dependency's timeout.
+                table on PostgreSQL, the rest of that timeout, but at least one second, also limits
+                the check's wait for each other transaction. A token has no timeout, except that of
+                FastAPI's ``fenced()``.
             LockLostError: The lock was lost before the commit.
             StaleTokenError: The check has rejected the token, or this process has released the
                 hold that the token came from. The second reason does not apply to a token that was
                 parsed, copied or unpickled.
-            ConfigurationError: A transaction is already open. Or the block has called SQLAlchemy's
-                ``commit()``, which then saves nothing. Or, with ``DjangoFence``, the enclosing
-                ``atomic()`` has already checked and released this lock.
+            ConfigurationError: A transaction is already open. Or the block has called ``commit()``
+                of SQLAlchemy's session or connection, which then saves nothing. Or, with
+                ``DjangoFence``, the enclosing ``atomic()`` has already checked and released this
+                lock.
             FencedLockError: Any other error of the acquisition or of ``check()``.
             RuntimeError: The block has ended the transaction in a way that the driver allows. Or a
                 hook of the commit, such as an ``on_commit`` callback, has raised one of our errors,
