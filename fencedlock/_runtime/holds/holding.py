@@ -9,6 +9,7 @@ from functools import partial
 from fencedlock._core.claims import Claim, Hold
 from fencedlock._core.leases import LeaseState
 from fencedlock._core.responses import Grant, Renewed
+from fencedlock._core.web_requests import current_request
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.waits import sleep
 from fencedlock._runtime.callers.owners import TaskOwner, current_owner, this_thread
@@ -61,6 +62,9 @@ def make_hold(record: HandleRecord, claim: Claim, grant: Grant, slot: Slot | Non
         return False
     claim.granted(grant)
     hold = Hold(claim, token, deadline, abandoned, record.handle, entry.holds, now)
+    request = current_request.get()
+    if request is not None:
+        hold.origin.acquired_in(request)
 
     renew_after = record.renewal_seconds
     is_old = deadline - now < 1.5 * renew_after  # A slow log handler may have delayed the caller.
