@@ -47,7 +47,7 @@ A hold that ends sooner saves this request.
 """
 
 
-def make_hold(record: HandleRecord, claim: Claim, grant: Grant, slot: Slot | None) -> bool:  # noqa: C901, PLR0912
+def make_hold(record: HandleRecord, claim: Claim, grant: Grant, slot: Slot | None) -> bool:  # noqa: C901, PLR0912, PLR0915
     """Turn a grant into a hold. Return False if the grant has expired or the claim is closed.
 
     The owner gets the hold in the very last step. Until then, giving up the claim undoes all steps.
