@@ -45,8 +45,8 @@ class TokenOrigin:
         """Record that this process has released the hold."""
         self.has_ended = True
 
-    def acquired_in(self, request: WebRequest) -> None:
-        """Record the web request that has acquired the hold."""
+    def acquired_in(self, request: WebRequest | None) -> None:
+        """Record the web request that has acquired the hold, if there is one."""
         self.request = request
 
     def limit_checks(self, timeout_seconds: float) -> None:

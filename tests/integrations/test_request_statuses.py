@@ -21,6 +21,7 @@ from starlette.routing import Route
 import fencedlock
 import fencedlock.asyncio
 from fencedlock._core.web_requests import current_request
+from fencedlock.compat import redis_py
 from fencedlock.contrib.asgi import LockErrorMiddleware
 from fencedlock.contrib.fastapi import fenced
 from fencedlock.fencing.sqlite import SQLiteFence
@@ -174,6 +175,17 @@ def test_a_thread_without_the_context_counts_through_the_token(till):
     def endpoint():
         with till.lock() as token:
             pool.submit(till.pay, token).result()
+        till.meet_a_busy_lock()
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(current_request.get).result() is None
+        assert (status_of(endpoint), till.count()) == (500, 1)
+
+
+def test_the_token_of_a_drop_in_lock_leads_to_its_request_too(till, raw, name):
+    def endpoint():
+        with redis_py.Lock(raw, name, timeout=60) as lock:
+            pool.submit(till.pay, lock.fencing_token).result()
         till.meet_a_busy_lock()
 
     with ThreadPoolExecutor(1) as pool:
