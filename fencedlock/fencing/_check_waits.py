@@ -19,15 +19,15 @@ from fencedlock._platform.log import logger
 from fencedlock._token import FencingToken
 from fencedlock.errors import AcquireTimeoutError
 from fencedlock.fencing._drivers.base import Gives, Statement, Steps
+from fencedlock.fencing._drivers.postgresql import ADVISORY_KEY, EQUALS
 
 MIN_WAIT_MS = 1000
 """A check gets this long even after its timeout, as a healthy holder may release, then commit."""
 
-_EQUALS = "OPERATOR(pg_catalog.=)"
 _IDLE_SETTING = "'idle_in_transaction_session_timeout'"
 
 LIMIT_WAIT = (
-    f"SELECT own, pg_catalog.set_config('lock_timeout', CASE WHEN own {_EQUALS} '0' "
+    f"SELECT own, pg_catalog.set_config('lock_timeout', CASE WHEN own {EQUALS} '0' "
     "OR CAST(ours AS interval) OPERATOR(pg_catalog.<) CAST(own AS interval) "
     "THEN COALESCE(ours, '30s') ELSE own END, true) "
     "FROM pg_catalog.current_setting('lock_timeout') AS own, CAST(:wait AS pg_catalog.text) AS ours"
@@ -37,7 +37,7 @@ the other transaction may be a healthy one that has released its lock before its
 """
 
 LIMIT_IDLING = (
-    f"CASE WHEN pg_catalog.current_setting({_IDLE_SETTING}) {_EQUALS} '0' "
+    f"CASE WHEN pg_catalog.current_setting({_IDLE_SETTING}) {EQUALS} '0' "
     f"THEN pg_catalog.set_config({_IDLE_SETTING}, '{MIN_IDLE_TIMEOUT_MS}', true) END"
 )
 """Lets the server end a frozen transaction, unless the application has its own limit."""
@@ -67,10 +67,9 @@ def _blocker_sql(table_oid_sql: str) -> str:
         f"{ON_PRIMARY}SELECT a.pid, CAST(usename AS pg_catalog.text), application_name, "
         "pg_catalog.host(client_addr), state, pg_catalog.date_part('epoch', xact_start) "
         "FROM pg_catalog.pg_locks AS l "
-        f"JOIN pg_catalog.pg_stat_activity AS a ON a.pid {_EQUALS} l.pid "
-        f"WHERE datname {_EQUALS} pg_catalog.current_database() AND locktype {_EQUALS} 'advisory' "
-        "AND (CAST(classid AS bigint) OPERATOR(pg_catalog.<<) 32 OPERATOR(pg_catalog.|) "
-        f"CAST(objid AS bigint)) {_EQUALS} {_label_key(table_oid_sql)}"
+        f"JOIN pg_catalog.pg_stat_activity AS a ON a.pid {EQUALS} l.pid "
+        f"WHERE datname {EQUALS} pg_catalog.current_database() AND locktype {EQUALS} 'advisory' "
+        f"AND {ADVISORY_KEY} {EQUALS} {_label_key(table_oid_sql)}"
     )
 
 
