@@ -31,6 +31,8 @@ on_each_system = pytest.mark.parametrize(
 )
 SERVERS = ["embedded", "valkey", "etcd35", "postgresql18"]
 SHOW = "echo $FENCEDLOCK_TOKEN $FENCEDLOCK_TOKEN_NUMBER $FENCEDLOCK_NAME $FENCEDLOCK_SLOT"
+UNAWARE = "--ttl 600 --url $FENCEDLOCK_URL?quarantine=0"
+"""Options with which no renewal tells a run of a loss. A pause would shorten their interval."""
 
 
 @pytest.fixture
@@ -218,7 +220,7 @@ def test_an_inner_run_does_not_take_anew_a_lock_that_the_outer_run_has_lost(
 ) -> None:
     """Its new token would get what was read under the old one past a fence."""
     inner = f"{run} --url redis://{host}:{server.port}/0 -- echo started"
-    outer = shell(under(f"{run} --ttl 600", f"echo; read line; {inner}; echo $?"))
+    outer = shell(under(f"{run} {UNAWARE}", f"echo; read line; {inner}; echo $?"))
     outer.stdout.readline()
     client.force_release("x")
     assert outer.communicate("\n")[0] == "74\n"
@@ -242,7 +244,7 @@ def test_a_run_that_waits_for_its_ancestor_says_so(shell: Shell) -> None:
 def test_a_loss_that_only_the_release_reveals_gets_no_advice_for_python(
     shell: Shell, client: fencedlock.Client
 ) -> None:
-    outer = shell(under(f"{RUN} x --ttl 600", "echo; read line") + " 2>&1")
+    outer = shell(under(f"{RUN} x {UNAWARE}", "echo; read line") + " 2>&1")
     outer.stdout.readline()
     client.force_release("x")
     output = outer.communicate("\n")[0]
@@ -257,7 +259,7 @@ def test_an_inner_run_does_not_start_if_the_lock_is_lost_while_it_waits_for_its_
     os.mkfifo(tmp_path / "gate")
     first = under(f"{RUN} x", "echo; cat gate")
     script = f"{first} | {{ read line && {RUN} x -- echo started; echo $?; }}"
-    outer = shell(under(f"{RUN} x --ttl 600", script))
+    outer = shell(under(f"{RUN} x {UNAWARE}", script))
     eventually(lambda: outer.poll() is not None or any(info.waiters for info in client.locks()))
     assert outer.poll() is None
     client.force_release("x")
