@@ -19,6 +19,12 @@ def stored_label(label: object) -> str:
     return text and _suffix(text)
 
 
+def extended_label(stored: str, words: str) -> str:
+    """Add words to a label in its stored form. They are not cut, and take no room from it."""
+    label = split_label(stored)[1]
+    return _suffix(f"{label} {words}" if label else words)
+
+
 @lru_cache(256)  # Most labels are constants, and quoting costs 3 % of a free lock.
 def _suffix(text: str) -> str:
     return _MARK + quote(text, safe="/:[]{}=,@", errors="backslashreplace")

@@ -10,58 +10,74 @@ from weakref import WeakKeyDictionary
 from fencedlock._base.arguments import lock_timeout
 from fencedlock._base.handle import handle_of
 from fencedlock._base.locks import BaseLock
-from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.log import logger
 from fencedlock._runtime.claims.patient_tries import PatientTry
+from fencedlock._runtime.claims.task_attempts import TaskAttempt, TaskCall
 from fencedlock._token import excerpt
 from fencedlock._transport.failures import has_reason
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError
 
 _CHOICES = ("wait", "skip", "retry")
 
-_first_calls: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
-"""When each redelivered task has first asked for a lock. It waits for one lease in all."""
+_attempts: WeakKeyDictionary[Any, TaskAttempt] = WeakKeyDictionary()
+"""The attempt for each of Celery's requests."""
 
 
 class BusyRule:
     """The arguments ``busy`` and ``timeout`` of a decorator. Raises ConfigurationError."""
 
-    def __init__(self, busy: str, timeout: float | timedelta | None) -> None:
+    def __init__(self, busy: str, timeout: float | timedelta | None, *, has_at_least: bool) -> None:
         if busy not in _CHOICES:
             raise ConfigurationError(
                 f"busy must be one of {', '.join(_CHOICES)}, not {excerpt(busy)}. To get an error "
                 "at once if the lock is busy, pass timeout=0 instead"
             )
         self._busy = busy
+        self._has_at_least = has_at_least
         self._has_timeout = timeout is not None
         seconds = lock_timeout(0 if timeout is None and busy != "wait" else timeout)
         self.timeout_seconds: float | None = None if seconds == -1 else seconds
         """How long a call waits for a busy lock. None means forever."""
 
-    def prepare(self, lock: object) -> None:
-        """Let the new lock of a call that skips wait for its server."""
+    def prepare(self, lock: object, function: Callable[..., object]) -> None:
+        """Tell the new lock of a call that skips what it waits for."""
         if self._busy != "skip" or not isinstance(lock, BaseLock):  # A nested @limited has none.
             return
-        if _is_redelivered():
-            died_by = _first_calls.setdefault(_celery_task().request, now_seconds())
-            handle_of(lock).be_patient(PatientTry(died_by=died_by))
-        elif not self._has_timeout:
-            handle_of(lock).be_patient(PatientTry())
+        handle = handle_of(lock)
+        call = self._task_call(function)
+        if call is not None:
+            handle.serve_task(call)
+        if not self._has_timeout:
+            handle.be_patient(PatientTry(is_job=self._has_at_least or call is not None))
 
-    def skips(self, function: Callable[..., object], error: Exception) -> bool:
+    def _task_call(self, function: Callable[..., object]) -> TaskCall | None:
+        """Describe a call that is part of a Celery task. A task that is called directly is none."""
+        current = _celery_task()
+        if not current:
+            return None
+        task = current.app.current_worker_task or current  # It is None while a task calls itself.
+        requests = [each for each in task.request_stack.stack if not each.called_directly]
+        if not requests:
+            return None
+        request = requests[-1]
+        attempt = _attempts.setdefault(request, TaskAttempt(str(request.id), request.retries or 0))
+        is_task = inspect.unwrap(task.run) is inspect.unwrap(function) and attempt.enter(self)
+        return TaskCall(attempt, is_task=is_task)
+
+    def skips(self, lock: BaseLock, error: Exception) -> bool:
         """Return True if a call without the lock returns None. May raise Retry or Ignore."""
         if self._busy == "retry" and _celery_task():
             _retry(_celery_task(), error)
         if self._busy != "skip" or not isinstance(error, AcquireTimeoutError):
             return False
         logger.info("skipped a call: %s", str(error))  # A record must not keep the traceback.
-        if _is_redelivered() and inspect.unwrap(_celery_task().run) is inspect.unwrap(function):
-            # The holder is alive, and may be an earlier attempt. Its result must not be replaced.
-            raise sys.modules["celery.exceptions"].Ignore
+        call = handle_of(lock).task_call
+        if call is not None and call.is_duplicate:
+            raise sys.modules["celery.exceptions"].Ignore  # The other delivery stores the result.
         return True
 
 
-def will_be_redelivered() -> bool:
+def task_is_being_terminated() -> bool:
     """Return True if a Celery task is being terminated, and its broker will deliver it again."""
     task = _celery_task()
     return bool(task and task.acks_late and isinstance(sys.exception(), SystemExit))
@@ -72,18 +88,10 @@ def _celery_task() -> Any:
     return getattr(sys.modules.get("celery"), "current_task", None)
 
 
-def _is_redelivered() -> bool:
-    """Return True in a Celery task whose lock may be held by an earlier attempt of itself."""
-    task = _celery_task()
-    if not (task and task.acks_late):  # Otherwise only a task that has never begun comes again.
-        return False
-    return bool((task.request.delivery_info or {}).get("redelivered"))
-
-
 def _retry(task: Any, error: Exception) -> None:
     """Raise Celery's Retry, or the error after the last retry. A pause uses up no retry."""
     request = task.request
-    if request.is_eager or not has_reason(error, "no service"):  # Eager tasks retry by recursion.
+    if request.is_eager or not has_reason(error, "pause"):  # Eager tasks retry by recursion.
         raise task.retry(exc=error)
     request.retries -= 1
     try:

@@ -12,6 +12,7 @@ from fencedlock._base.permits import MAX_VALUE
 from fencedlock._client.client import Client
 from fencedlock._core.capabilities import Feature
 from fencedlock._core.validation import checked_flag
+from fencedlock._decorators.busy import BusyRule
 from fencedlock._decorators.calls import (
     LimitOptions,
     Shape,
@@ -90,6 +91,7 @@ def limited(
         ConfigurationError: An argument is invalid, or ``name`` refers to a parameter that the
             function does not have. ``ttl`` and ``max_hold`` are not checked until the function
             is called.
+        ConfigurationError: The decorator stands above that of a task queue, such as ``@app.task``.
         ConfigurationError: The client uses a quorum of Redis servers. Without ``client=``, each
             call raises the error.
         ConfigurationError: Raised by a call of the decorated function, if an argument has
@@ -124,7 +126,7 @@ def limited(
         return _SharedPermit() if is_nested_call else permit
 
     require_feature(client, Feature.SHARED_LOCKS, "semaphores", name)
-    return locking_decorator(name, label, make, busy, timeout)
+    return locking_decorator(name, label, make, BusyRule(busy, timeout, has_at_least=False))
 
 
 class _SharedPermit(nullcontext[None]):

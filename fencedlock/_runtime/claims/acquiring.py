@@ -15,7 +15,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from fencedlock._core.claims import MAX_WAITER_TTL_SECONDS, Claim, Hold, Owner
-from fencedlock._core.info import Detail, Holder, LockInfo
+from fencedlock._core.info import Detail, LockInfo
+from fencedlock._core.labels import extended_label
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._platform.clock import now_seconds
@@ -23,12 +24,7 @@ from fencedlock._platform.threads import is_service_thread
 from fencedlock._runtime.callers.owners import current_owner, new_claim_id
 from fencedlock._runtime.claims.cancellation import Cancellation
 from fencedlock._runtime.claims.deadlocks import raise_if_awaited
-from fencedlock._runtime.claims.patient_tries import (
-    AFTER_OUTAGE_SECONDS,
-    PATIENT_POLL_SECONDS,
-    PatientTry,
-    is_kept,
-)
+from fencedlock._runtime.claims.patient_tries import PATIENT_POLL_SECONDS, PatientTry
 from fencedlock._runtime.claims.sponsors import find_sponsor
 from fencedlock._runtime.claims.takeover import (
     MAX_POLLS_PER_SECOND,
@@ -36,13 +32,14 @@ from fencedlock._runtime.claims.takeover import (
     holder_has_ended,
     take_over,
 )
+from fencedlock._runtime.claims.task_attempts import TaskCall
 from fencedlock._runtime.holds.context_holds import Slot, holds_of_context
 from fencedlock._runtime.holds.handle_record import HandleRecord
 from fencedlock._runtime.holds.holding import make_hold
 from fencedlock._runtime.state.callbacks import is_callback_thread
 from fencedlock._runtime.state.client_state import ClientState, all_states
 from fencedlock._runtime.state.local_queues import LocalQueue, inherited_grant
-from fencedlock._runtime.state.reporting import log_long_wait
+from fencedlock._runtime.state.reporting import LoggedWait, log_long_wait
 from fencedlock._transport.failures import (
     add_context,
     began_at,
@@ -109,10 +106,11 @@ class Acquisition(ABC):
     """The latest claim for which keepalives were started."""
     _log_at = 0.0
     """When to log who holds the lock. It is 0 until the first ``Waiting`` response."""
+    _logged_wait: LoggedWait | None = None
+    """The long wait of the previous claim, which the next claim continues."""
     _has_retried_conflict = False
     _patience: PatientTry | None = None
-    _busy_seconds = 0.0
-    """How long a patient try waits for a holder."""
+    _task_call: TaskCall | None = None
 
     def __init__(
         self, record: HandleRecord, owner: Owner, timeout_seconds: float, detached: str
@@ -124,11 +122,9 @@ class Acquisition(ABC):
         if record.state.closed:
             self._admit()
         self._detached = detached
-        if timeout_seconds != math.inf and (handle := record.handle()) and handle.patience:
+        if timeout_seconds != math.inf and (handle := record.handle()):
             self._patience = handle.patience
-            least_seconds = handle.patience.busy_seconds(record.entry, record.lease_seconds)
-            self._busy_seconds = max(timeout_seconds, least_seconds)
-            timeout_seconds = 0.0
+            self._task_call = handle.task_call
         self._blocking = timeout_seconds > 0
         self._began_at = 0.0 if record.state.statistics is None else now_seconds()
         self._deadline = (
@@ -173,6 +169,10 @@ class Acquisition(ABC):
                 if grant is not None and make_hold(self.record, claim, grant, self.slot):
                     return True
                 starts_over = grant is not None or claim.closed or self._has_time()
+                if not starts_over and self._task_call is not None:
+                    starts_over = await self._wait_for_earlier_attempt(claim, self._task_call)
+                if starts_over:
+                    self._logged_wait = self.state.long_waits.take(claim)
                 await self.withdraw(claim)
             except BaseException as error:
                 try:
@@ -207,8 +207,12 @@ class Acquisition(ABC):
             self._detached,
             self.state.time_rule,
         )
-        if record.label:
+        if self._task_call is not None:
+            claim.label = extended_label(record.label, self._task_call.attempt.mark)
+        elif record.label:
             claim.label = record.label
+        if self._logged_wait is not None:
+            self.state.long_waits.resume(claim, self._logged_wait)
         return claim
 
     async def _get_grant(self, claim: Claim) -> Grant | None:  # noqa: C901 - calls cost time
@@ -315,59 +319,58 @@ class Acquisition(ABC):
         return response
 
     async def _try_patiently(self, claim: Claim, patience: PatientTry) -> ClaimResponse:
-        """Repeat a try until it succeeds, or others have held the lock for ``_busy_seconds``."""
+        """Repeat a try that has failed because of the server. See ``patient_tries.py``."""
         claim.be_patient()
-        busy_until = math.inf
+        try_once = partial(self._request, claim, join=False)
+        finds_holder = partial(patience.finds_holder, self.record.entry, claim)
+        give_up_at = math.inf
         while True:
-            response = await self._try_through_outage(claim, patience)
-            if not isinstance(response, (Busy, Waiting)):
+            response = await self._repeat_in_outage(claim, try_once)
+            if not (isinstance(response, (Busy, Waiting)) and response.no_service):
                 return response
-            is_undecided = response.no_service or self._busy_seconds
-            rivals = await self._rivals(claim, patience) if is_undecided else None
+            if await self._ask(claim, finds_holder):
+                return Busy()
+            if not (patience.is_job or (isinstance(response, Waiting) and response.is_head_start)):
+                return response
             now = now_seconds()
-            if response.no_service and not rivals:
-                busy_until = math.inf
-            else:
-                busy_until = min(busy_until, now + self._busy_seconds)
-            if now >= busy_until or is_kept(rivals):
-                return Busy() if response.no_service else response
-            await self._doze(claim)
+            give_up_at = min(give_up_at, now + self.state.outage_timeout)
+            if response.is_pause:
+                give_up_at = math.inf
+            elif now >= give_up_at:
+                return response
+            await self._doze(claim, PATIENT_POLL_SECONDS)
 
-    async def _try_through_outage(self, claim: Claim, patience: PatientTry) -> ClaimResponse:
-        """Make one try, and wait even for a server that the client has never reached."""
+    async def _wait_for_earlier_attempt(self, claim: Claim, call: TaskCall) -> bool:
+        """Return True when a task should try again, or False. See ``task_attempts.py``."""
+        ask = partial(self._ask, claim, partial(call.delay_of_next_try, self.state, claim))
+        seconds = await self._repeat_in_outage(claim, ask)
+        if seconds:
+            await self._doze(claim, seconds)
+        return seconds is not None
+
+    async def _repeat_in_outage[T](self, claim: Claim, request: Callable[[], Awaitable[T]]) -> T:
+        """Make a request. A job repeats it, even if the client has never reached the server."""
+        is_job = self._patience is not None and self._patience.is_job
         give_up_at = now_seconds() + self.state.outage_timeout
         while True:
             try:
-                response = await self._request(claim, join=False)
-                if isinstance(response, Busy) and response.is_blocked:
-                    _raise_if_no_service(claim, response)
-                return response
+                return await request()
             except BackendUnavailableError as error:
+                if not is_job or now_seconds() >= give_up_at:
+                    raise
                 self.state.outage.awaited(error, self.state.backend.server_of(claim.bound))
-                retry_at = math.inf
-                while (now := now_seconds()) < retry_at and not claim.closed:
-                    if now >= give_up_at and retry_at == math.inf:
-                        raise
-                    rivals = await self._rivals(claim, patience)
-                    if rivals:
-                        return Busy()
-                    if rivals is None:
-                        retry_at = math.inf
-                    else:
-                        retry_at = min(retry_at, now_seconds() + AFTER_OUTAGE_SECONDS)
-                    await self._doze(claim)
+            await self._doze(claim, PATIENT_POLL_SECONDS)
 
-    async def _rivals(self, claim: Claim, patience: PatientTry) -> list[Holder] | None:
-        record = self.record
-        seconds = min(record.request_seconds, self.state.silence_seconds)
-        found: list[list[Holder] | None] = []
-        ask = partial(patience.rivals, record.entry, claim, seconds)
-        await self.call(lambda *_: found.append(ask()), claim)
-        return found[0]
+    async def _ask[T](self, claim: Claim, function: Callable[[float], T]) -> T:
+        """Call a blocking function with the timeout for its requests, and return its result."""
+        seconds = min(self.record.request_seconds, self.state.silence_seconds)
+        results: list[T] = []
+        await self.call(lambda *_: results.append(function(seconds)), claim)
+        return results[0]
 
-    async def _doze(self, claim: Claim) -> None:
+    async def _doze(self, claim: Claim, seconds: float) -> None:
         self._begin_waiting(claim)
-        await self.sleep(claim, PATIENT_POLL_SECONDS, at_server=False)
+        await self.sleep(claim, seconds, at_server=False)
         self._raise_if_forked(claim)
 
     async def _sleep_in_queue(self, claim: Claim, response: Waiting) -> None:
@@ -657,7 +660,7 @@ def _raise_if_no_service(claim: Claim, response: Busy | Waiting) -> None:
         name = claim.bound.name
         text = f"lock {name!r}: {response.no_service}"
         error = BackendUnavailableError(text, lock=name, acquisition_id=claim.id)
-        raise with_reason(error, "blocked" if response.is_blocked else "no service")
+        raise with_reason(error, "pause") if response.is_pause else error
 
 
 def log_holder(state: ClientState, claim: Claim, caller: Owner, inherited: list[Hold]) -> None:

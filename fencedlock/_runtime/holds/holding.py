@@ -106,6 +106,7 @@ def make_hold(record: HandleRecord, claim: Claim, grant: Grant, slot: Slot | Non
         claim.queue.leave(claim, hold)
     if claim.wakeup is not None and claim.has_queued:
         state.scheduler.discard(claim)
+    if state.long_waits.logged:
         state.long_waits.ended(claim, "acquired")
     if state.is_from_parent(claim):
         state.scheduler.discard(hold)  # or else the child would renew the lock of its parent

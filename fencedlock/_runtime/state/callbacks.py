@@ -54,6 +54,8 @@ class CallbackSource(Protocol):
 
     patience: Any
     """A ``PatientTry``, or None."""
+    task_call: Any
+    """A ``TaskCall``, or None."""
 
     @property
     def on_lost(self) -> LossCallback | None:

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager
+from typing import NamedTuple
 
 from fencedlock._core.claims import Claim, Hold, Owner
 from fencedlock._core.info import LockInfo
@@ -26,18 +27,24 @@ MAX_OWN_LOCKS = 5
 """How many of the waiter's own locks the log entry of a long wait names."""
 
 
+class LoggedWait(NamedTuple):
+    """A wait whose beginning is in the log."""
+
+    logged_at: float
+    waiter: Owner
+
+
 class LongWaits:
     """Remembers which long waits a client has logged.
 
-    Entries are added under the mutex of the client. :meth:`ended` removes one without the mutex.
+    :meth:`should_log` uses the mutex of the client. The other methods make single operations.
     """
 
     def __init__(self, mutex: AbstractContextManager[bool]) -> None:
         self._mutex = mutex
         self._quiet_until: dict[str, float] = {}
         """For each lock, the time until which no further wait is logged. The oldest comes first."""
-        self._logged: dict[Claim, tuple[float, Owner]] = {}
-        """When each wait was logged, and the thread or task that waits."""
+        self.logged: dict[Claim, LoggedWait] = {}
 
     def should_log(self, claim: Claim, waiter: Owner) -> bool:
         """Return True if the caller should log this wait, and record that it does.
@@ -52,14 +59,22 @@ class LongWaits:
             if name in self._quiet_until:
                 return False
             self._quiet_until[name] = now + SLOW_SECONDS
-            self._logged[claim] = (now, waiter)
+            self.logged[claim] = LoggedWait(now, waiter)
         if claim.closed or claim.has_entered:  # a task goes on while another thread logs for it
-            self._logged.pop(claim, None)
+            self.logged.pop(claim, None)
         return True
+
+    def take(self, claim: Claim) -> LoggedWait | None:
+        """Take the wait from a claim that is being replaced, so that its end is not logged."""
+        return self.logged.pop(claim, None)
+
+    def resume(self, claim: Claim, wait: LoggedWait) -> None:
+        """Let a new claim continue the result of :meth:`take`."""
+        self.logged[claim] = wait
 
     def ended(self, claim: Claim, outcome: str) -> None:
         """Log the end of a wait if its beginning was logged. ``outcome`` is a verb phrase."""
-        logged = self._logged.pop(claim, None)
+        logged = self.logged.pop(claim, None)
         if logged is not None:
             logged_at, waiter = logged
             seconds = SLOW_SECONDS + now_seconds() - logged_at
@@ -101,6 +116,8 @@ def log_long_wait(
         if info.blockers:
             held += f"; {blocked_by(info)}"
         held += f"; {counted(len(info.waiters), 'waiter')}"
+    if claim.meets_pause:
+        held = f"the lock server grants no lock until its pause has ended; {held}"
     if own_locks:  # so that two entries show a deadlock
         held += f"; the waiter itself holds {', '.join(map(repr, own_locks[:MAX_OWN_LOCKS]))}"
         if len(own_locks) > MAX_OWN_LOCKS:
@@ -166,7 +183,7 @@ class Outage:
 
     def answered(self, response: ClaimResponse, server: Hashable) -> None:
         """Record that a server has responded to a claim."""
-        if isinstance(response, Waiting) and response.no_service:
+        if isinstance(response, Waiting) and response.no_service and not response.is_pause:
             return
         # The key is None if the outage began before a cluster's nodes were known.
         key = server if server in self.since else None

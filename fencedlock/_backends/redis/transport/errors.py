@@ -164,16 +164,23 @@ def meaning_of(error: Exception) -> Explanation:
     for pattern, advice in _WRONG_KIND.items():
         if re.search(pattern, words):
             return _misconfigured(advice)
+    code = code_of(error)
+    return _explain_code(code, words) if code else Explanation(Meaning.REFUSED)
+
+
+def code_of(error: BaseException) -> str:
+    """Return the code of a server's error, or an empty string if it is not one that we know."""
+    words = _CHOSEN_TEXT.sub("", str(error))
     for phrase, code in _BY_WORDS.items():
         if phrase in words:
-            return _explain_code(code, words)
+            return code
     for code in _CODE.findall(words):
         if code in _BY_CODE:
-            return _explain_code(code, words)
+            return str(code)
     for cls in type(error).__mro__:
         if cls.__name__ in _BY_CLASS:
-            return _explain_code(_BY_CLASS[cls.__name__], words)
-    return Explanation(Meaning.REFUSED)
+            return _BY_CLASS[cls.__name__]
+    return ""
 
 
 def format_in(error: Exception) -> str | None:
