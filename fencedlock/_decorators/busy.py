@@ -52,14 +52,11 @@ class BusyRule:
 
     def _task_call(self, function: Callable[..., object]) -> TaskCall | None:
         """Describe a call that is part of a Celery task. A task that is called directly is none."""
-        current = _celery_task()
-        if not current:
+        task = _celery_task() and _celery_task().app.current_worker_task
+        if not task:
             return None
-        task = current.app.current_worker_task or current  # It is None while a task calls itself.
-        requests = [each for each in task.request_stack.stack if not each.called_directly]
-        if not requests:
-            return None
-        request = requests[-1]
+        # A task that calls itself gets a copy of its request.
+        request = next(each for each in task.request_stack.stack if each.id == task.request.id)
         attempt = _attempts.setdefault(request, TaskAttempt(str(request.id), request.retries or 0))
         is_task = inspect.unwrap(task.run) is inspect.unwrap(function) and attempt.enter(self)
         return TaskCall(attempt, is_task=is_task)

@@ -5,7 +5,6 @@ It is also the application of a Celery worker. Each job adds its name to the fil
 
 import asyncio
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -46,6 +45,7 @@ def generator():
     yield record("generator")
 
 
+@app.task(name="limited")
 @fencedlock.limited("limited", 1, busy="skip")
 def limited():
     record("limited")
@@ -66,18 +66,10 @@ def celery_retry():
     record("celery-retry")
 
 
-@app.task(name="crash", acks_late=True, reject_on_worker_lost=True)
-@fencedlock.exclusive("celery-crash", busy="skip")
-def celery_crash():
-    record("attempt")
-    if BOOK.read_text() == "attempt\n":
-        os.kill(os.getpid(), signal.SIGKILL)
-    return "exported"
-
-
 def cron():
-    run = [sys.executable, "-m", "fencedlock", "--url", URL, "run", "cron"]
-    run += ["--no-wait", "-E", "0", "--at-least", "5m", "--ttl", os.environ["TTL"]]
+    url = f"{URL}{'&' if '?' in URL else '?'}ttl={os.environ['TTL']}"
+    run = [sys.executable, "-m", "fencedlock", "--url", url, "run", "cron"]
+    run += ["--no-wait", "-E", "0", "--at-least", "5m"]
     subprocess.run([*run, "--", "sh", "-c", 'echo cron >> "$BOOK"'], check=True)
 
 
@@ -103,7 +95,7 @@ def main():
         lambda: function("function"),
         lambda: asyncio.run(coroutine()),
         lambda: list(generator()),
-        lambda: limited() or record("limited-skipped"),
+        lambda: limited.apply(throw=True).result or record("limited-skipped"),
         lambda: schedule(function, "apscheduler"),
         lambda: celery_skip.delay().get(),
         cron,

@@ -1,16 +1,20 @@
-"""A restart, a switchover or an outage makes a scheduled job late, and it still runs once."""
+"""Trouble with the lock server or with a worker makes a job late, and it still runs once."""
 
+import signal
 import sys
 import time
+import uuid
 from collections import Counter
+from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
 import fencedlock
 from tests.backends.postgresql.databases import url_of
-from tests.backends.redis.redis_helpers import nodes_of
+from tests.backends.redis.redis_helpers import nodes_of, restart
 from tests.support.servers import KEEPS_DATA, RedisServer
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, reaches
 
 celery = pytest.importorskip("celery")
 pytest.importorskip("apscheduler")
@@ -28,7 +32,7 @@ def fleet(own_server, command, program, tmp_path):
     book = tmp_path / "book"
     book.touch()
 
-    def start(url, *, hosts, pool="threads", retries=0):
+    def start(url, *, hosts, retries):
         settings = {
             "LOCK_URL": url,
             "BROKER_URL": broker.url,
@@ -37,7 +41,7 @@ def fleet(own_server, command, program, tmp_path):
             "RETRIES": str(retries),
             "C_FORCE_ROOT": "1",
         }
-        words = f"-m celery -A tests.environments.scheduling worker -P {pool} -c 4 -l INFO"
+        words = "-m celery -A tests.environments.scheduling worker -P threads -c 4 -l INFO"
         worker = command(sys.executable, *words.split(), "--without-mingle", **settings)
         started = [program("scheduling", **settings) for _ in range(hosts)]
         for host in started:
@@ -112,7 +116,141 @@ def test_each_job_runs_once_on_three_hosts(story, own_server, fleet):
     assert Counter(book.read_text().split()) == Counter([*JOBS.split(), *["limited-skipped"] * 2])
 
 
-def test_a_task_whose_worker_was_killed_runs_again_and_gives_its_result(server, fleet):
-    _, book, app = fleet(server.url, hosts=0, pool="prefork")
-    assert app.send_task("crash").get(timeout=120) == "exported"
-    assert book.read_text().split() == ["attempt", "attempt"]
+class Shop:
+    """Sends chains to real workers of ``chains.py``, and reads what their tasks have done."""
+
+    def __init__(self, app, broker, start_worker):
+        self.app = app
+        self.broker = broker
+        self.start_worker = start_worker
+
+    def send(self, task, story):
+        first = self.app.signature(task, [story])
+        return (first | self.app.signature("after", [story])).delay()
+
+    def events(self, story):
+        return self.broker.lrange(f"events/{story}", 0, -1)
+
+
+@pytest.fixture
+def shop_at(own_server, command):
+    broker = own_server()
+    with (
+        celery.Celery(broker=broker.url, backend=broker.url, set_as_current=False) as app,
+        broker.client(decode_responses=True) as raw,
+    ):
+
+        def shop_at(url, *, ttl=3, on_lost="reject", processes=2, visibility_seconds=3600):
+            app.conf.broker_transport_options = {"visibility_timeout": visibility_seconds}
+            words = (
+                "-m celery -A tests.environments.chains worker --without-mingle --without-gossip"
+            )
+            settings = {
+                "LOCK_URL": url,
+                "BROKER_URL": broker.url,
+                "TTL": str(ttl),
+                "ON_LOST": on_lost,
+                "C_FORCE_ROOT": "1",
+            }
+            start = partial(command, sys.executable, *words.split(), f"-c{processes}", **settings)
+            return Shop(app, raw, start)
+
+        yield shop_at
+
+
+def deploy(shop):
+    """A worker stops gently, and gives back the tasks that it has only fetched."""
+    shop.app.send_task("occupy")
+    result = shop.send("step", "deploy")
+    old = shop.start_worker()
+    eventually(lambda: shop.events("occupy") and shop.broker.hlen("unacked") == 2, 120)
+    old.process.send_signal(signal.SIGTERM)
+    eventually(lambda: old.process.poll() is not None or "Warm shutdown" in old.output())
+    shop.broker.rpush("go", 1)
+    assert old.process.wait(120) == 0
+    shop.start_worker()
+    return result
+
+
+def kill(shop):
+    shop.start_worker()
+    return shop.send("step", "kill")
+
+
+def retry(shop):
+    shop.start_worker()
+    return shop.send("step", "retry")
+
+
+def visibility_timeout(shop):
+    """The broker delivers a task again while it is running."""
+    shop.start_worker()
+    result = shop.send("step", "visibility")
+    eventually(lambda: shop.events("visibility"), 120)
+
+    def is_delivered_again():
+        shop.broker.delete("unacked_mutex")
+        with shop.app.connection_for_write() as connection:  # Each worker does that now and then.
+            connection.default_channel.qos.restore_visible(interval=1)
+        return shop.broker.get("deliveries/visibility") != "1"
+
+    eventually(is_delivered_again)
+    eventually(lambda: "IGNORED" in shop.events("visibility"), 120)
+    shop.broker.rpush("go", 1)
+    return result
+
+
+STORIES = {
+    "deploy": (deploy, {"processes": 1}, []),
+    "kill and redelivery": (kill, {}, ["start"]),
+    "kill and retry": (kill, {"on_lost": "retry"}, ["start"]),
+    "retry": (retry, {}, ["start"]),
+    "visibility timeout": (visibility_timeout, {"visibility_seconds": 1}, []),
+}
+"""What happens, the settings of the workers, and the events before the successful attempt."""
+
+
+@pytest.mark.parametrize("family", ["redis", "postgresql", "etcd"])
+@pytest.mark.parametrize("story", STORIES)
+def test_each_task_runs_once_and_its_chain_ends(story, family, server_of, shop_at):
+    act, settings, earlier = STORIES[story]
+    url = server_of(family).url
+    shop = shop_at(f"{url}{'&' if '?' in url else '?'}namespace={uuid.uuid4().hex}", **settings)
+    assert act(shop).get(timeout=120) == "exported"
+    events = shop.events(story.split()[0])
+    assert [each for each in events if each != "IGNORED"] == [*earlier, "start", "end", "after"]
+
+
+def test_a_deploy_does_not_delay_a_task_whose_lock_is_busy(own_server, connect, shop_at):
+    url = own_server().url
+    shop = shop_at(url, ttl=600, processes=1)
+    with fencedlock.Lock("deploy", client=connect(url)):
+        assert deploy(shop).get(timeout=120) is None
+    assert shop.events("deploy") == ["after"]
+
+
+@pytest.mark.parametrize("trouble", ["pause", "outage", "locked row"])
+def test_only_a_pause_uses_up_no_retry(trouble, own_server, connect, shop_at):
+    server = own_server("postgresql18" if trouble == "locked row" else None)
+    shop = shop_at(server.url, ttl=600)
+    client = connect(server.url, ttl=600)
+    with fencedlock.Lock("retrying", client=client):
+        pass
+    with ExitStack() as stack:
+        if trouble == "pause":
+            restart(server)
+            eventually(lambda: reaches(client))
+        elif trouble == "outage":
+            server.kill()
+        else:
+            db = stack.enter_context(server.connect())
+            stack.enter_context(db.transaction())
+            db.execute("SELECT FROM fencedlock.locks FOR UPDATE")
+        shop.start_worker()
+        result = shop.app.send_task("retrying", ["retrying"])
+        eventually(lambda: result.ready() or shop.broker.get("deliveries/retrying") == "4", 120)
+        if trouble == "pause":
+            assert not result.ready()
+        else:
+            assert isinstance(result.result, fencedlock.BackendUnavailableError)
+            assert shop.broker.get("deliveries/retrying") == "2"

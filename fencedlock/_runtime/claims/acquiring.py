@@ -168,9 +168,7 @@ class Acquisition(ABC):
                     self.raise_if_closed()
                 if grant is not None and make_hold(self.record, claim, grant, self.slot):
                     return True
-                starts_over = grant is not None or claim.closed or self._has_time()
-                if not starts_over and self._task_call is not None:
-                    starts_over = await self._wait_for_earlier_attempt(claim, self._task_call)
+                starts_over = grant is not None or await self._wants_new_claim(claim)
                 if starts_over:
                     self._logged_wait = self.state.long_waits.take(claim)
                 await self.withdraw(claim)
@@ -340,7 +338,14 @@ class Acquisition(ABC):
                 return response
             await self._doze(claim, PATIENT_POLL_SECONDS)
 
-    async def _wait_for_earlier_attempt(self, claim: Claim, call: TaskCall) -> bool:
+    async def _wants_new_claim(self, claim: Claim) -> bool:
+        """Return True if a claim that has ended without a grant should be replaced."""
+        has_time = self._blocking and not self._detached and now_seconds() < self._deadline
+        if claim.closed or has_time:
+            return True
+        return self._task_call is not None and await self._wait_for_attempt(claim, self._task_call)
+
+    async def _wait_for_attempt(self, claim: Claim, call: TaskCall) -> bool:
         """Return True when a task should try again, or False. See ``task_attempts.py``."""
         ask = partial(self._ask, claim, partial(call.delay_of_next_try, self.state, claim))
         seconds = await self._repeat_in_outage(claim, ask)
@@ -538,10 +543,6 @@ class Acquisition(ABC):
                 "in a signal handler",
                 lock=claim.bound.name,
             ) from None
-
-    def _has_time(self) -> bool:
-        """Return True if a claim that has ended without a grant should be replaced."""
-        return self._blocking and not self._detached and now_seconds() < self._deadline
 
     def _retries_after_error(self, claim: Claim, error: BaseException) -> bool:
         """Return True if the loop should take over the lock and retry, instead of raising.

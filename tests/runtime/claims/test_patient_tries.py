@@ -1,4 +1,4 @@
-"""``busy="skip"`` and ``run --no-wait`` skip only a lock that somebody holds."""
+"""A call skips only a lock that somebody holds, and only a scheduled job waits for the server."""
 
 import asyncio
 import logging
@@ -6,16 +6,19 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
 import fencedlock
 import fencedlock.asyncio
+from fencedlock._base.handle import handle_of
 from tests.backends.redis.redis_helpers import restart
 from tests.support.servers import KEEPS_DATA, free_port
 from tests.support.waiting import eventually, reaches
 
 FOREVER = 600
+scheduled = partial(fencedlock.exclusive, busy="skip", at_least=0.01)
 
 
 def run(url, *options):
@@ -25,7 +28,10 @@ def run(url, *options):
 
 @pytest.fixture(params=["function", "coroutine", "generator", "limited"])
 def call(request):
-    """Calls a job that skips a busy lock "x". Returns "ran" or None."""
+    """Makes a call that skips a busy lock "x", by default as a job. Returns "ran" or None."""
+
+    def function():
+        return "ran"
 
     async def coroutine():
         return "ran"
@@ -33,17 +39,19 @@ def call(request):
     def generator():
         yield "ran"
 
-    def call(client, **options):
+    def call(client, *, is_job=True, **options):
         options |= {"busy": "skip", "client": client}
-        decorate = fencedlock.exclusive("x", **options)
+        decorate = fencedlock.exclusive("x", at_least=0.01 * is_job, **options)
         match request.param:
             case "function":
-                return decorate(lambda: "ran")()
+                return decorate(function)()
             case "coroutine":
                 return asyncio.run(decorate(coroutine)())
             case "generator":
                 return "".join(decorate(generator)()) or None
-        return fencedlock.limited("x", 1, **options)(lambda: "ran")()
+        app = pytest.importorskip("celery").Celery(set_as_current=False)
+        task = app.task(fencedlock.limited("x", 1, **options)(function), shared=False)
+        return task.apply(throw=True).result if is_job else task()
 
     call.role = "permit" if request.param == "limited" else "lock"
     return call
@@ -79,15 +87,27 @@ def test_an_explicit_timeout_fails_in_a_pause(call, own_server, connect):
         call(client, timeout=0)
 
 
+@pytest.mark.parametrize("trouble", ["pause", "outage"])
+def test_a_call_that_is_no_job_does_not_wait_for_the_server(trouble, call, own_server, connect):
+    server = own_server()
+    client = connect(server.url, ttl=FOREVER, outage_timeout=FOREVER)
+    client.ping()
+    restart(server) if trouble == "pause" else server.kill()
+    with pytest.raises(fencedlock.BackendUnavailableError, match=r"has restarted|can't connect"):
+        call(client, is_job=False)
+
+
 @pytest.mark.smoke
-def test_a_job_that_is_running_is_skipped_in_a_pause(call, own_server, connect, caplog):
+@pytest.mark.parametrize("is_job", [True, False])
+def test_a_job_that_is_running_is_skipped_in_a_pause(is_job, call, own_server, connect, caplog):
     caplog.set_level(logging.INFO, "fencedlock")
     server = own_server()
     client = connect(server.url, ttl=FOREVER)
     client.ping()
     held = hold(call.role, connect(server.url, ttl=FOREVER))
     restart(server)
-    assert call(client) is None
+    eventually(lambda: "was reclaimed" in caplog.text)
+    assert call(client, is_job=is_job) is None
     assert " ago)" in next(line for line in caplog.messages if line.startswith("skipped a call"))
     held.release()
 
@@ -125,11 +145,35 @@ def test_a_long_ttl_does_not_lengthen_the_pause_of_a_command(own_server, connect
     assert run(f"{server.url}?ttl=2", "--no-wait", "--ttl", "1h").stdout == "ran\n"
 
 
+@pytest.mark.parametrize("kind", ["valkey", "quorum"])
+def test_a_short_ttl_does_not_shorten_the_pause_of_a_command(kind, own_server, connect):
+    server = own_server(kind)
+    url = f"{server.url.partition('?')[0]}?ttl={FOREVER}"
+    if kind != "quorum":  # Its new servers are in quarantine.
+        client = connect(url)
+        client.ping()
+        restart(server)
+        eventually(lambda: reaches(client))
+    done = run(url, "--ttl", "1", "--timeout", "3")
+    assert (done.returncode, done.stdout) == (125, "")
+
+
+@pytest.mark.parametrize("family", ["redis", "postgresql"])
+@pytest.mark.parametrize("settings", [{"ttl": FOREVER}, {"quarantine": FOREVER}])
+def test_a_long_lease_is_renewed_within_the_default_pause(
+    settings, family, server_of, connect, name
+):
+    client = connect(server_of(family).url, **settings)
+    lock = fencedlock.Lock(name, ttl=FOREVER, client=client)
+    with lock:
+        assert handle_of(lock).record.renewal_seconds == 10
+
+
 @pytest.mark.slow
 def test_a_client_that_has_never_connected_waits_for_its_server(new_server, connect, caplog):
     server = new_server()
     server.kill()
-    job = fencedlock.exclusive("x", busy="skip", client=connect(server.url, outage_timeout=FOREVER))
+    job = scheduled("x", client=connect(server.url, outage_timeout=FOREVER))
     with ThreadPoolExecutor(1) as thread:
         result = thread.submit(job(lambda: "ran"))
         eventually(lambda: "Retrying until" in caplog.text or result.done())
@@ -164,7 +208,7 @@ def test_a_job_that_waits_through_an_outage_lets_the_holder_reclaim_first(
     server.kill()
     client = connect(server.url, ttl=FOREVER, outage_timeout=FOREVER)
     with ThreadPoolExecutor(1) as thread:
-        result = thread.submit(fencedlock.exclusive("x", busy="skip", client=client)(lambda: "ran"))
+        result = thread.submit(scheduled("x", client=client)(lambda: "ran"))
         eventually(lambda: "check the" in caplog.text.lower() or result.done())
         server.start()
         eventually(lambda: client._state.backend.durability.run_id)
@@ -199,11 +243,11 @@ def test_a_command_in_a_pause_skips_if_a_later_name_is_held(own_server, connect,
 def test_a_job_sees_its_holder_as_soon_as_the_server_is_back(
     own_server, connect, monkeypatch, caplog
 ):
-    monkeypatch.setattr("fencedlock._runtime.claims.acquiring.AFTER_OUTAGE_SECONDS", FOREVER)
+    monkeypatch.setattr("fencedlock._backends.redis.durability.survey.HEAD_START_SECONDS", FOREVER)
     server = own_server(**KEEPS_DATA)
     hold("lock", connect(server.url, ttl=FOREVER)).detach()
     server.kill()
-    job = fencedlock.exclusive("x", busy="skip", client=connect(server.url, outage_timeout=FOREVER))
+    job = scheduled("x", client=connect(server.url, ttl=5 * FOREVER, outage_timeout=FOREVER))
     with ThreadPoolExecutor(1) as thread:
         result = thread.submit(job(lambda: "ran"))
         eventually(lambda: "can't connect" in caplog.text)
@@ -215,8 +259,9 @@ def test_a_job_sees_its_holder_as_soon_as_the_server_is_back(
 def test_a_locked_row_counts_as_an_outage(server_of, connect, name):
     server = server_of("postgresql")
     client = connect(server.url, outage_timeout=1)
-    job = fencedlock.exclusive(name, busy="skip", client=client)(lambda: "ran")
+    job = scheduled(name, client=client)(lambda: "ran")
     assert job() == "ran"
+    eventually(lambda: not client.inspect(name).locked)
     with server.connect() as db, db.transaction():
         db.execute("SELECT FROM fencedlock.locks FOR UPDATE")
         with pytest.raises(fencedlock.BackendUnavailableError, match=r"blocked by|has locked"):
