@@ -112,13 +112,14 @@ def test_a_namespace_can_have_inner_quotes_and_blanks(
     assert source("joe's shop#1", monkeypatch)
 
 
-@pytest.mark.parametrize("namespace", ["shop # production", "$TENANT", "$(TENANT)"])
-def test_a_comment_or_a_variable_is_refused_only_in_the_environment(
-    namespace: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("source", [in_url, in_environment])
+@pytest.mark.parametrize("namespace", ["shop # production", "$TENANT", "$(TENANT)", "shop-$STAGE"])
+def test_a_comment_or_a_variable_is_accepted_only_as_an_argument(
+    namespace: str, source: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert as_argument(namespace, monkeypatch)
     with pytest.raises(fencedlock.ConfigurationError, match="a comment or an unexpanded variable"):
-        in_environment(namespace, monkeypatch)
+        source(namespace, monkeypatch)
 
 
 @pytest.mark.smoke

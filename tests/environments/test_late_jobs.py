@@ -142,9 +142,7 @@ def shop_at(own_server, command):
 
         def shop_at(url, *, ttl=3, on_lost="reject", processes=2, visibility_seconds=3600):
             app.conf.broker_transport_options = {"visibility_timeout": visibility_seconds}
-            words = (
-                "-m celery -A tests.environments.chains worker --without-mingle --without-gossip"
-            )
+            words = "-m celery -A tests.environments.chains worker --without-mingle -l INFO"
             settings = {
                 "LOCK_URL": url,
                 "BROKER_URL": broker.url,
@@ -165,7 +163,7 @@ def deploy(shop):
     old = shop.start_worker()
     eventually(lambda: shop.events("occupy") and shop.broker.hlen("unacked") == 2, 120)
     old.process.send_signal(signal.SIGTERM)
-    eventually(lambda: old.process.poll() is not None or "Warm shutdown" in old.output())
+    eventually(lambda: "Warm shutdown" in old.hear())
     shop.broker.rpush("go", 1)
     assert old.process.wait(120) == 0
     shop.start_worker()

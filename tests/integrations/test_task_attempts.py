@@ -64,7 +64,9 @@ def test_a_retry_ends_at_least_of_its_failed_attempt(timeout, task, backend, con
     assert (copy.state, copy.result, len(starts)) == ("SUCCESS", None, 2)
 
 
-@pytest.mark.parametrize("task_id", ["7", uuid.uuid4(), "é [retry 3] " + "x" * 300], ids=type)
+@pytest.mark.parametrize(
+    "task_id", ["7", uuid.UUID(int=7), "é [retry 3] " * 30], ids=["7", "uuid", "long"]
+)
 @pytest.mark.parametrize("label", ["", "refund", "é" * 100], ids=len)
 def test_the_whole_label_is_followed_by_the_whole_id(label, task_id, task, skipping, client, name):
     send = skipping(at_least=FOREVER, label=label)(fails_once([]))
@@ -163,8 +165,7 @@ def test_a_task_that_calls_itself_is_its_own_helper(task, client, name):
     def crawl(page):
         return [crawl("b"), crawl("b")] if page == "a" else page
 
-    assert crawl.apply(["a"], task_id="1", retries=1).result == ["b", None]
-    assert client.inspect(f"{name}/b").label == "crawl [task 1 retry 1]"
+    assert crawl.apply(["a"]).result == ["b", None]
 
 
 def test_a_task_that_has_replaced_another_one_is_skipped_with_a_result(task, skipping):

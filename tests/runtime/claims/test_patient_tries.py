@@ -160,9 +160,7 @@ def test_a_short_ttl_does_not_shorten_the_pause_of_a_command(kind, own_server, c
 
 @pytest.mark.parametrize("family", ["redis", "postgresql"])
 @pytest.mark.parametrize("settings", [{"ttl": FOREVER}, {"quarantine": FOREVER}])
-def test_a_long_lease_is_renewed_within_the_default_pause(
-    settings, family, server_of, connect, name
-):
+def test_a_long_lease_is_renewed_every_ten_seconds(settings, family, server_of, connect, name):
     client = connect(server_of(family).url, **settings)
     lock = fencedlock.Lock(name, ttl=FOREVER, client=client)
     with lock:
