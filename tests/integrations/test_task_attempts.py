@@ -22,10 +22,14 @@ FOREVER = 600
 @pytest.fixture
 def task():
     """Turns a function into a task."""
+
+    def make(function, **options):
+        if function.__name__ == "<lambda>":  # Celery compiles a function with this name.
+            function.__name__ = "job"
+        return app.task(function, name=uuid.uuid4().hex, shared=False, lazy=False, **options)
+
     with celery.Celery(set_as_current=False, broker="memory://") as app:
-        yield lambda function, **options: app.task(
-            function, name=uuid.uuid4().hex, shared=False, lazy=False, **options
-        )
+        yield make
 
 
 @pytest.fixture

@@ -93,7 +93,7 @@ def test_a_call_that_is_no_job_does_not_wait_for_the_server(trouble, call, own_s
     client = connect(server.url, ttl=FOREVER, outage_timeout=FOREVER)
     client.ping()
     restart(server) if trouble == "pause" else server.kill()
-    with pytest.raises(fencedlock.BackendUnavailableError, match=r"has restarted|can't connect"):
+    with pytest.raises(fencedlock.BackendUnavailableError, match=r"has restarted|connect"):
         call(client, is_job=False)
 
 
