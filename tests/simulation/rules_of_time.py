@@ -196,6 +196,13 @@ def test_a_holder_reclaims_its_lock_within_a_third_of_the_default_pause(ttl):
     scene.run()
 
 
+def test_a_long_lease_is_renewed_three_times_in_the_default_pause():
+    scene = Scene("redis", ttl=600)
+    scene.at(95, scene.process(holds_forever).kill)
+    add_successor(scene, 90 + 600, 90 + 601, is_abandoned=True)
+    scene.run()
+
+
 @pytest.mark.parametrize(("timeout", "waits"), [(None, 2), (60, 2), (1.5, 1), (0.2, 0), (0, 0)])
 def test_a_new_client_leaves_as_much_of_the_head_start_as_it_can(timeout, waits):
     scene = Scene("redis")
