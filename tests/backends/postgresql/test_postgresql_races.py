@@ -50,6 +50,15 @@ def acquire(
     )
 
 
+def try_once(connection: Any, permits: str) -> str:
+    """Try the lock "k", and return the first word of the reply."""
+    return call(
+        connection,
+        f"acquire_v1('k', NULL, 'new', 'h', 'try', NULL, {HOUR_US}, 0, false, 1, NULL, 0, "
+        f"{NEVER_US}, 0, {permits})",
+    )[0]
+
+
 def release(connection: Any, key: str, claim: str, token: str) -> list[str]:
     arguments = f"'{key}', NULL, '{claim}', {token}, 0, NULL, 0, false, {NEVER_US}"
     return call(connection, f"release_v1({arguments})")
@@ -162,3 +171,53 @@ def test_a_raised_floor_holds_if_the_clock_is_set_back_before_the_next_grant(
         f"AS 'SELECT {now_us - 10**6}'"
     )
     assert int(acquire(connection, "k", "claim")[2]) > now_us + HOUR_US
+
+
+@pytest.mark.parametrize("permits", ["'lock', -1, 0", "'semaphore', 1, 1", "'rwlock', -1, 0"])
+@pytest.mark.parametrize("state", ["swept", "released", "expired"])
+def test_a_try_waits_for_an_operation_that_has_freed_the_mutex_but_not_the_gate(
+    state: str, permits: str, session: NewSession
+) -> None:
+    """The server frees the locks of an ending transaction one by one, in any order."""
+    admin, ending = session(), session()
+    if state == "released":
+        release(admin, "k", "old", acquire(admin, "k", "old")[2])
+    elif state == "expired":
+        acquire(admin, "k", "old", lease_us=1)
+    ending.execute("BEGIN; SELECT pg_advisory_xact_lock(fencedlock.gate_v1('k'))")
+    with ThreadPoolExecutor(1) as thread:
+        reply = thread.submit(try_once, session(), permits)
+        waiting = "SELECT 1 FROM pg_locks WHERE NOT granted"
+        eventually(lambda: reply.done() or admin.execute(waiting).fetchall())
+        ending.execute("COMMIT")
+        assert reply.result() == "granted"
+
+
+@pytest.mark.parametrize(
+    ("permits", "expected"), [("'lock', -1, 0", "busy"), ("'semaphore', 1, 1", "refused")]
+)
+def test_a_try_neither_waits_for_a_checked_transaction_nor_becomes_a_blocker(
+    permits: str, expected: str, session: NewSession
+) -> None:
+    """As a blocker, it would make the next try fail after the checked transaction has ended."""
+    admin, checked, trying = session(), session(), session()
+    token = acquire(admin, "k", "old")[2]
+    with trying.transaction():
+        with checked.transaction():
+            call(checked, f"check_v1('k', {token})")
+            release(admin, "k", "old", token)
+            assert try_once(trying, permits) == expected
+        assert admin.execute("SELECT pid FROM fencedlock.blockers").fetchall() == []
+
+
+def test_the_release_of_an_expired_permit_does_not_look_like_a_check(session: NewSession) -> None:
+    """If that release is rolled back, a try can get the mutex before the release has ended."""
+    admin, releasing = session(), session()
+    grant = call(
+        admin,
+        f"acquire_v1('k', NULL, 'old', 'h', 'try', NULL, 1, 0, false, 1, NULL, 0, {NEVER_US}, 0, "
+        "'semaphore', 1, 1)",
+    )[2]
+    with releasing.transaction():  # This part of a release takes no mutex.
+        call(releasing, f"release_permit_v1('k', 'old', {grant}, fencedlock.now_v1(), false)")
+        assert call(admin, f"is_checked_v1('k', {grant})") == ["False"]

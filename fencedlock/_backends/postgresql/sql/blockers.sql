@@ -175,11 +175,16 @@ BEGIN
     RETURN has_terminated;
 END $$;
 
--- Takes the gate of an exclusive lock that is not held. Returns false if a transaction has it.
+-- Takes the gate of an exclusive lock that is not held. Returns false if a blocker has it.
 CREATE OR REPLACE FUNCTION fencedlock.take_gate_v1(l fencedlock.locks) RETURNS boolean
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
+        RETURN true;
+    ELSIF NOT EXISTS (SELECT FROM fencedlock.blockers WHERE key = l.key) THEN
+        -- A sweep or another operation that is ending has freed the mutex before the gate. Waiting
+        -- in shared mode would need no scan of pg_locks, but would make the caller a blocker.
+        PERFORM pg_advisory_xact_lock(fencedlock.gate_v1(l.key));
         RETURN true;
     ELSIF l.claim = 'kept' THEN  -- The row no longer has the length of the lease.
         RETURN false;

@@ -164,12 +164,7 @@ BEGIN
     ELSIF EXISTS (SELECT FROM fencedlock.admitted_v1(l, NULL)) THEN
         RETURN l;
     ELSIF NOT fencedlock.take_gate_v1(l) THEN
-        -- An operation that is ending can free the mutex before the gate. Wait for it, but not for
-        -- a checked transaction, whose lock is shared.
-        PERFORM pg_advisory_xact_lock_shared(fencedlock.gate_v1(l.key));
-        IF NOT pg_try_advisory_xact_lock(fencedlock.gate_v1(l.key)) THEN
-            RETURN l;
-        END IF;
+        RETURN l;
     END IF;
     PERFORM FROM fencedlock.locks WHERE key = l.key AND era = l.era FOR UPDATE NOWAIT;  -- grant_v1
     PERFORM fencedlock.remove_waiter_v1(claim) FROM fencedlock.waiters WHERE key = l.key;

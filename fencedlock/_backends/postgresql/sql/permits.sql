@@ -55,8 +55,11 @@ DECLARE
     slot integer;
     l fencedlock.locks;
 BEGIN
+    -- A claimant tests the gate of an expired hold, and would take this operation for a check if it
+    -- were rolled back and freed the mutex first.
     SELECT slots[1] INTO slot FROM fencedlock.holders
     WHERE claim = p_claim AND grant_number = p_grant AND permits = 1 AND state = 'held'
+        AND until_us > p_now_us
     FOR NO KEY UPDATE NOWAIT;
     IF NOT FOUND OR NOT pg_try_advisory_xact_lock(fencedlock.token_gate_v1(p_key, p_grant)) THEN
         RETURN NULL;
