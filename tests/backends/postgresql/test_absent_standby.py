@@ -1,22 +1,26 @@
 """While the synchronous standby is down, requests neither succeed nor pile up on the server."""
 
+import asyncio
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
 import pytest
 
 import fencedlock
+import fencedlock.asyncio
 from tests.backends.postgresql.databases import NewPostgreSQL, require_standby, waiting_commits
 from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.programs import ROOT
-from tests.support.waiting import eventually, queue_up
+from tests.support.waiting import eventually, queue_up, reaches
+from tests.tools.faults.tasks import Loop
 
 pytestmark = pytest.mark.slow
 
@@ -102,6 +106,55 @@ def test_a_request_that_times_out_is_cancelled_on_the_server(
     eventually(lambda: len(waiting_commits(server)) <= 1, 20)
     client.close()
     eventually(lambda: not waiting_commits(server), 20)
+
+
+@pytest.mark.parametrize("other_request", ["keepalive", "ping", "busy try"])
+@pytest.mark.parametrize("blocking", [False, True])
+@pytest.mark.parametrize("kind", ["thread", "task"])
+def test_responses_that_need_no_commit_keep_no_caller_in_the_queue(
+    kind: str, blocking: bool, other_request: str, start: NewPostgreSQL, connect: Connect
+) -> None:
+    """The callers give up together, instead of waiting for the standby one after the other."""
+    callers = 24
+    server = start()
+    leader = fencedlock.Lock("leader", client=connect(server.url, **PATIENT))
+    leader.acquire()
+    # The other requests get a connection even while a commit hangs.
+    client = connect(server.url, ttl=3600, socket_timeout=2, outage_timeout=2, max_connections=4)
+    eventually(partial(reaches, client))
+    require_standby(server)
+    requests: dict[str, Callable[[], object]] = {
+        "keepalive": lambda: client._state.backend._server.ask(  # type: ignore[attr-defined]
+            lambda _: "SELECT 1", 2, is_urgent=True
+        ),
+        "ping": client.ping,
+        "busy try": partial(fencedlock.Lock("leader", client=client).acquire, blocking=False),
+    }
+    is_over = threading.Event()
+
+    def repeat() -> None:
+        while not is_over.wait(0.02):
+            with suppress(fencedlock.BackendUnavailableError):
+                requests[other_request]()
+
+    with ThreadPoolExecutor(callers + 1) as threads, closing(Loop()) as loop:
+
+        async def in_task(name: str) -> object:
+            return await fencedlock.asyncio.Lock(name, client=client).acquire(blocking)
+
+        def begin(name: str) -> Future[Any]:
+            if kind == "task":
+                return asyncio.run_coroutine_threadsafe(in_task(name), loop.loop)
+            return threads.submit(fencedlock.Lock(name, client=client).acquire, blocking)
+
+        repeating = threads.submit(repeat)
+        calls = [begin(f"orders/{number}") for number in range(callers)]
+        late_calls = wait(calls, timeout=20).not_done
+        is_over.set()
+        repeating.result()
+        require_standby(server, "")
+    assert not late_calls
+    assert {type(call.exception()) for call in calls} == {fencedlock.BackendUnavailableError}
 
 
 GIVE_UP = """
