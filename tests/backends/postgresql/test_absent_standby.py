@@ -5,9 +5,9 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -108,6 +108,24 @@ def test_a_request_that_times_out_is_cancelled_on_the_server(
     eventually(lambda: not waiting_commits(server), 20)
 
 
+@contextmanager
+def callers(
+    kind: str, client: fencedlock.Client, *, blocking: bool
+) -> Iterator[Callable[[str], Future[Any]]]:
+    """Yield a function that begins to acquire a name in a new thread or task."""
+
+    async def in_task(name: str) -> object:
+        return await fencedlock.asyncio.Lock(name, client=client).acquire(blocking)
+
+    def begin(name: str) -> Future[Any]:
+        if kind == "task":
+            return asyncio.run_coroutine_threadsafe(in_task(name), loop.loop)
+        return threads.submit(fencedlock.Lock(name, client=client).acquire, blocking)
+
+    with ThreadPoolExecutor(100) as threads, closing(Loop()) as loop:
+        yield begin
+
+
 @pytest.mark.parametrize("other_request", ["keepalive", "ping", "busy try"])
 @pytest.mark.parametrize("blocking", [False, True])
 @pytest.mark.parametrize("kind", ["thread", "task"])
@@ -115,7 +133,6 @@ def test_responses_that_need_no_commit_keep_no_caller_in_the_queue(
     kind: str, blocking: bool, other_request: str, start: NewPostgreSQL, connect: Connect
 ) -> None:
     """The callers give up together, instead of waiting for the standby one after the other."""
-    callers = 24
     server = start()
     leader = fencedlock.Lock("leader", client=connect(server.url, **PATIENT))
     leader.acquire()
@@ -137,22 +154,39 @@ def test_responses_that_need_no_commit_keep_no_caller_in_the_queue(
             with suppress(fencedlock.BackendUnavailableError):
                 requests[other_request]()
 
-    with ThreadPoolExecutor(callers + 1) as threads, closing(Loop()) as loop:
-
-        async def in_task(name: str) -> object:
-            return await fencedlock.asyncio.Lock(name, client=client).acquire(blocking)
-
-        def begin(name: str) -> Future[Any]:
-            if kind == "task":
-                return asyncio.run_coroutine_threadsafe(in_task(name), loop.loop)
-            return threads.submit(fencedlock.Lock(name, client=client).acquire, blocking)
-
-        repeating = threads.submit(repeat)
-        calls = [begin(f"orders/{number}") for number in range(callers)]
+    with ThreadPoolExecutor(1) as thread, callers(kind, client, blocking=blocking) as begin:
+        repeating = thread.submit(repeat)
+        calls = [begin(f"orders/{number}") for number in range(24)]
         late_calls = wait(calls, timeout=20).not_done
         is_over.set()
         repeating.result()
         require_standby(server, "")
+    assert not late_calls
+    assert {type(call.exception()) for call in calls} == {fencedlock.BackendUnavailableError}
+
+
+@pytest.mark.parametrize("kind", ["thread", "task"])
+def test_tries_do_not_wait_in_turn_for_the_commit_of_another_client(
+    kind: str, start: NewPostgreSQL, connect: Connect
+) -> None:
+    """That commit keeps the name's mutex, for which each request waits half of its time."""
+    server = start()
+    other = connect(server.url, **PATIENT)
+    held = fencedlock.Lock("held", client=other)
+    held.acquire()
+    renewed = fencedlock.Lock("renewed", client=other)
+    renewed.acquire()
+    client = connect(server.url, ttl=3600, socket_timeout=2)
+    eventually(partial(reaches, client))
+    require_standby(server)
+    with ThreadPoolExecutor(1) as thread, callers(kind, client, blocking=False) as begin:
+        renewal = thread.submit(renewed.renew)
+        eventually(lambda: waiting_commits(server))
+        pairs = [(begin("renewed"), begin("held")) for _ in range(40)]
+        calls = [call for call, _ in pairs]
+        late_calls = wait(calls, timeout=20).not_done
+        require_standby(server, "")
+        renewal.result()
     assert not late_calls
     assert {type(call.exception()) for call in calls} == {fencedlock.BackendUnavailableError}
 

@@ -40,7 +40,7 @@ def test_after_a_timeout_responses_count_again_from_the_next_commit(
     assert is_progress(service, service.client.ping)
 
 
-def test_without_commits_a_timeout_matters_for_two_socket_timeouts(
+def test_without_commits_a_hang_matters_for_two_socket_timeouts(
     new_service: NewService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = new_service(socket_timeout=600)
