@@ -23,6 +23,7 @@ from importlib.resources import files
 from queue import SimpleQueue
 
 from fencedlock._backends.redis.scripts import Script, scripts_of
+from fencedlock._backends.redis.transport.commands import with_text
 from tests.support import injection
 
 SURVEY_HEADING = (
@@ -71,11 +72,11 @@ class Proxy:
 
     @staticmethod
     def is_call(request: bytes, kind: str, *words: bytes) -> bool:
-        """Return True if the request is a call of this script."""
+        """Return True if the request is a call of this script, by its SHA-1 or by its text."""
         script: Script = getattr(scripts_of(), kind)
-        return script.head.encode() in request and all(
-            b"\r\n%b\r\n" % word in request for word in words
-        )
+        head = script.head.encode()
+        request = request.replace(with_text(head), head)
+        return head in request and all(b"\r\n%b\r\n" % word in request for word in words)
 
     @staticmethod
     def mentions(request: bytes, word: bytes) -> bool:
