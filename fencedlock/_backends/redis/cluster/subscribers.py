@@ -5,6 +5,7 @@ lock, because only that node knows who is subscribed there, and because its mess
 Sharded Pub/Sub would need a subscription for each lock, and would lose it when the slot moves.
 """
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from fencedlock._backends.redis.backend import RedisBackend
@@ -40,8 +41,14 @@ class SubscriberGroup:
         """Set the listener. Subscribers are opened later, by :meth:`open_at`."""
         self._listener = listener
 
-    def open_at(self, node: RedisBackend, timeout_seconds: float) -> None:
-        """Open the subscriber on this node, unless it is already open."""
+    def open_at(
+        self, node: RedisBackend, timeout_seconds: float, refresh_map: Callable[[], object]
+    ) -> None:
+        """Open the subscriber on this node, unless it is already open.
+
+        While it can't connect, it calls ``refresh_map``. An idle client has no other way to learn
+        that the node has left the cluster, and would try to connect for ever.
+        """
         subscriber = self._opened.get(node)
         if subscriber is None:
             with self._mutex:
@@ -50,7 +57,7 @@ class SubscriberGroup:
                     subscriber.read_in(self._loop)
                 self._opened[node] = subscriber
         if self._listener is not None:
-            subscriber.open(self._listener, timeout_seconds)
+            subscriber.open(self._listener, timeout_seconds, refresh_map)
 
     def request_poll(self, claim: Claim) -> None:
         """Make a claim poll the current master of its lock, and wait there from then on."""
