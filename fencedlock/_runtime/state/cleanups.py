@@ -44,6 +44,8 @@ class Cleanup:
     """Sends the request. Its argument is the timeout in seconds."""
     expires_at: Callable[[], float]
     """Returns the time at which the server will have removed the claim or hold by itself."""
+    on_end: Callable[[], object] | None = None
+    """Called when the cleanup will not be retried any more."""
     _has_logged: bool = False
 
     def run(self, timeout_seconds: float) -> Exception | None:
@@ -111,6 +113,8 @@ class Cleanups:
         key = server if isinstance(error, BackendUnavailableError) else _REFUSED
         if error is not None:
             self.add(cleanup, key)  # first, so that it is pending at every moment
+        elif cleanup.on_end is not None:
+            cleanup.on_end()
         self._retry_at[server] = 0.0
         if error is not None:
             self._retry_at[key] = now_seconds() + RETRY_SECONDS

@@ -26,6 +26,7 @@ from fencedlock._platform.process import finalizing_error, not_forked
 from fencedlock._platform.state_mutex import STATE_MUTEX
 from fencedlock._runtime.callers.owners import new_client_id
 from fencedlock._runtime.state.callbacks import Callbacks, CallbackThreads
+from fencedlock._runtime.state.endings import Endings
 from fencedlock._runtime.state.local_queues import LocalQueues
 from fencedlock._runtime.state.reporting import LongWaits, Outage
 from fencedlock._runtime.state.scheduler import Scheduler
@@ -156,6 +157,7 @@ class ClientState:
 
         A hold removes its own claim, in ``Hold.give_to_owner``.
         """
+        self.endings: Endings = Endings()
         self.queues: LocalQueues = LocalQueues(self.backend)
         self.callback_threads: CallbackThreads = CallbackThreads()
         self.sessions: dict[object, LoopSession] = {}
@@ -296,6 +298,17 @@ class ClientState:
     def unregister(self, claim: Claim) -> None:
         """Undo :meth:`register`."""
         self.claims.pop(claim.id, None)
+
+    def end_later(
+        self,
+        claim: Claim,
+        what: str,
+        action: Callable[[float], object],
+        expires_at: Callable[[], float],
+    ) -> None:
+        """Have the heartbeat remove a claim or its hold from the server. See ``Cleanup``."""
+        finish = partial(self.endings.finish, self.endings.begin(claim, math.inf))
+        self.scheduler.clean_up(what, action, expires_at, claim.bound, finish)
 
     def registered_claims(self) -> list[Claim]:
         """Return the claims for which somebody is waiting."""

@@ -220,6 +220,7 @@ class Scheduler:
         action: Callable[[float], object],
         expires_at: Callable[[], float],
         bound: BoundLock | None = None,
+        on_end: Callable[[], object] | None = None,
     ) -> None:
         """Retry an action in the background until it succeeds or expires.
 
@@ -227,7 +228,7 @@ class Scheduler:
         :class:`Cleanup`.
         """
         server = None if bound is None else self._backend.server_of(bound)
-        self.cleanups.add(Cleanup(what, action, expires_at), server)
+        self.cleanups.add(Cleanup(what, action, expires_at, on_end), server)
         if not self._worker.running:
             self.start()
         self.wake()

@@ -1,0 +1,49 @@
+"""The releases and withdrawals of a client that go on after their callers have moved on.
+
+Until such an *ending* has reached the server, the lock is busy there although nobody holds it. An
+acquisition that has met one must therefore not return False. See ``Acquisition._outwaits_endings``.
+"""
+
+from typing import NamedTuple
+
+from fencedlock._core.claims import Claim
+from fencedlock._platform.clock import now_seconds
+from fencedlock._platform.state_mutex import STATE_MUTEX
+
+
+class Ending(NamedTuple):
+    """One effort to remove a claim, or its hold, from the server."""
+
+    claim: Claim
+    counts_until: float
+    """When to ignore the ending, because an event loop that has stopped never reports its end."""
+
+
+class Endings:
+    """The unfinished endings of each lock. Any thread may change them, under ``STATE_MUTEX``."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, set[Ending]] = {}
+        """It has only the names with an ending, so it is usually empty."""
+
+    def begin(self, claim: Claim, counts_until: float) -> Ending:
+        """Record an ending, which the caller has to pass to :meth:`finish`."""
+        ending = Ending(claim, counts_until)
+        with STATE_MUTEX:
+            self.by_name.setdefault(claim.bound.name, set()).add(ending)
+        return ending
+
+    def finish(self, ending: Ending) -> None:
+        """Forget an ending. If it has failed, begin its retry first."""
+        name = ending.claim.bound.name
+        with STATE_MUTEX:
+            endings = self.by_name.get(name, set())
+            endings.discard(ending)
+            if not endings:
+                self.by_name.pop(name, None)
+
+    def claims_on(self, name: str) -> frozenset[Claim]:
+        """Return the claims on this lock, in any mode, that are being ended. Takes no mutex."""
+        now = now_seconds()
+        endings = list(self.by_name.get(name, ()))
+        return frozenset([each.claim for each in endings if now < each.counts_until])
