@@ -81,9 +81,9 @@ def _withdraw(state: ClientState, claim: Claim) -> bool:
 
 def withdraw_later(state: ClientState, claim: Claim) -> None:
     """Have the heartbeat remove the claim from the server."""
-    state.scheduler.clean_up(
+    state.end_later(
+        claim,
         f"the removal of a waiter from lock {claim.bound.name!r}",
         partial(claim.bound.withdraw, claim),
         state.expires_at(claim),
-        claim.bound,
     )

@@ -53,6 +53,7 @@ from fencedlock._runtime.holds.releasing import (
     send_release_in_loop,
 )
 from fencedlock._runtime.state.client_state import ClientState
+from fencedlock._runtime.state.endings import Ending
 from fencedlock.errors import ConfigurationError, NotOwnedError
 
 
@@ -115,6 +116,9 @@ class TaskAcquisition(Acquisition):
         await self._wakeup.wait(seconds)
         self.raise_if_ended()
 
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
     async def stop_at_exit(self) -> None:
         if self._previous is None and not self._owner.is_candidate:
             raise exit_error(self.record.entry.name)  # An exit handler may wait for this new call.
@@ -155,10 +159,12 @@ class TaskAcquisition(Acquisition):
             return None
         stop_waiting(state, claim)
         ended: asyncio.Future[None] = session.loop.create_future()
+        ending = state.endings.begin(claim, now_seconds() + claim.lease_seconds)
 
         def on_end(succeeded: bool) -> None:
             if not succeeded:
                 withdraw_later(state, claim)
+            state.endings.finish(ending)
             state.unregister(claim)
             session.finish(ended)
 
@@ -239,7 +245,8 @@ def release(
             pending.end(None)
         else:
             lock = lock_for_on_lost(state, hold)
-            on_end = partial(_finish_release, record, hold, pending, lock)
+            ending = state.endings.begin(hold.claim, now_seconds() + hold.lease_seconds)
+            on_end = partial(_finish_release, record, hold, pending, ending, lock)
             send_release_in_loop(state, hold, session.calls, on_end)
     except BaseException:  # Interrupts: finish later.
         if hold.state is not LeaseState.LOST:
@@ -250,10 +257,16 @@ def release(
 
 
 def _finish_release(
-    record: HandleRecord, hold: Hold, pending: Release, _kept_alive: object, outcome: Outcome
+    record: HandleRecord,
+    hold: Hold,
+    pending: Release,
+    ending: Ending,
+    _kept_alive: object,
+    outcome: Outcome,
 ) -> None:
     try:
         finish_release(record.state, hold, outcome)
+        record.state.endings.finish(ending)
     finally:  # The task must go on even after an interrupt.
         pending.end(record.error_of_release(hold) if hold.state is LeaseState.LOST else None)
 

@@ -18,7 +18,7 @@ from fencedlock._platform.greenlets import raise_if_patched_too_late
 from fencedlock._platform.interrupts import wait_without_mutexes
 from fencedlock._platform.process import finalizing_error
 from fencedlock._platform.threads import is_service_thread
-from fencedlock._platform.waits import is_main_thread
+from fencedlock._platform.waits import is_main_thread, sleep
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.callers.owners import HasClaim, current_owner, this_thread
 from fencedlock._runtime.claims.acquiring import (
@@ -176,6 +176,9 @@ class ThreadAcquisition(Acquisition):
                 self._look_at = now_seconds() + backend.deadlock_seconds
             wakeup.wait(min(seconds, FIRST_SLEEP_SECONDS))
         self.raise_if_ended()
+
+    async def pause(self, seconds: float) -> None:
+        wait_without_mutexes(partial(sleep, seconds))
 
     async def stop_at_exit(self) -> None:
         _block_forever()

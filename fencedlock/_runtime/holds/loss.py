@@ -240,7 +240,7 @@ def _end_on_server(state: ClientState, hold: Hold) -> None:
     else:
         action = partial(hold.bound.force_release, hold.server_token)
     what = f"the cleanup of lost lock {hold.bound.name!r}"
-    state.scheduler.clean_up(what, action, state.expires_at(hold), hold.bound)
+    state.end_later(hold.claim, what, action, state.expires_at(hold))
 
 
 def report_step_down(state: ClientState, hold: Hold) -> None:

@@ -279,11 +279,11 @@ def _clean_up(state: ClientState, hold: Hold, action: Callable[[float], object])
     if state.is_from_parent(hold.claim):
         return
     expires_at = state.expires_at(hold)
-    state.scheduler.clean_up(
+    state.end_later(
+        hold.claim,
         f"the release of lock {hold.bound.name!r}",
         action,
         lambda: max(expires_at(), hold.lasts_until, hold.closed_until),
-        hold.bound,
     )
 
 
