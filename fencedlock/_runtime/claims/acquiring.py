@@ -75,6 +75,9 @@ After that it goes on without notifications, and polls the server more often.
 POLL_SECONDS_PER_CLAIM = 0.01
 """Keeps the polls with which a client's waiters look for an outage below 100 per second."""
 
+MIN_PAUSE_SECONDS = 0.001
+"""The first interval at which a caller checks whether its client's earlier release has ended."""
+
 
 class Acquisition(ABC):
     """One call of ``acquire``, which may need several claims, one after another.
@@ -110,6 +113,9 @@ class Acquisition(ABC):
     _log_at = 0.0
     """When to log who holds the lock. It is 0 until the first ``Waiting`` response."""
     _has_retried_conflict = False
+    _ending: frozenset[Claim] = frozenset()
+    """The client's claims on this lock that were being ended when the call began."""
+    _has_outwaited = False
     _patience: PatientTry | None = None
     _busy_seconds = 0.0
     """How long a patient try waits for a holder."""
@@ -124,6 +130,8 @@ class Acquisition(ABC):
         if record.state.closed:
             self._admit()
         self._detached = detached
+        if timeout_seconds != math.inf and record.entry.name in record.state.endings.by_name:
+            self._ending = record.state.endings.claims_on(record.entry.name)
         if timeout_seconds != math.inf and (handle := record.handle()) and handle.patience:
             self._patience = handle.patience
             least_seconds = handle.patience.busy_seconds(record.entry, record.lease_seconds)
@@ -174,6 +182,7 @@ class Acquisition(ABC):
                     return True
                 starts_over = grant is not None or claim.closed or self._has_time()
                 await self.withdraw(claim)
+                starts_over = starts_over or await self._outwaits_endings(claim)
             except BaseException as error:
                 try:
                     self.withdraw_after_error(claim, error)
@@ -248,6 +257,30 @@ class Acquisition(ABC):
         if type(response) is tuple:
             return response
         return await self._wait_at_server(claim, response)
+
+    async def _outwaits_endings(self, claim: Claim) -> bool:
+        """Return True, once they have ended, if the client's own claims may have been in the way.
+
+        Raises:
+            BackendUnavailableError: The lock is still busy, and they have not ended in time.
+        """
+        if not (self._ending and claim.first_sent_at):  # Otherwise a caller here awaits the lock.
+            return False
+        name = self.record.entry.name
+        if self._has_outwaited:
+            why = "this client's earlier release or withdrawal has not been confirmed: try again"
+            _raise_if_no_service(claim, Busy(no_service=why))
+        self._has_outwaited = True
+        began_at = now_seconds()
+        give_up_at = min(claim.give_up_at, began_at + self.state.outage_timeout)
+        until = began_at + self.state.seconds_for_claim(claim, give_up_at)
+        while True:
+            self._ending &= self.state.endings.claims_on(name)
+            now = now_seconds()
+            if not self._ending or now >= until:
+                return True
+            await self.pause(min(until - now, MIN_PAUSE_SECONDS + (now - began_at) / 4))
+            self.raise_if_ended()
 
     async def _stop_if_ended(self, claim: Claim) -> None:
         """Raise an error, or never return, if a new claim must not be sent."""
@@ -585,6 +618,10 @@ class Acquisition(ABC):
 
         ``at_server`` is True if the claim waits for a notification from the server.
         """
+
+    @abstractmethod
+    async def pause(self, seconds: float) -> None:
+        """Sleep for this long, without a claim."""
 
     @abstractmethod
     async def stop_at_exit(self) -> None:
