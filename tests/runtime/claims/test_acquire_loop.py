@@ -100,6 +100,9 @@ class Driver(Acquisition):
     def raise_if_ended(self) -> None:
         pass
 
+    async def pause(self, seconds: float) -> None:
+        raise AssertionError("the client has no unfinished release")
+
     async def stop_at_exit(self) -> None:
         raise AssertionError("the process is not exiting")
 
