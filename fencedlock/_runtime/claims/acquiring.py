@@ -7,7 +7,6 @@ instead, so a thread runs the whole coroutine in one step and needs no event loo
 """
 
 import math
-import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
@@ -20,11 +19,11 @@ from fencedlock._core.labels import extended_label
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._platform.clock import now_seconds
-from fencedlock._platform.threads import is_service_thread
-from fencedlock._runtime.callers.owners import current_owner, new_claim_id
+from fencedlock._runtime.callers.owners import new_claim_id
 from fencedlock._runtime.claims.cancellation import Cancellation
 from fencedlock._runtime.claims.deadlocks import raise_if_awaited
 from fencedlock._runtime.claims.patient_tries import PATIENT_POLL_SECONDS, PatientTry
+from fencedlock._runtime.claims.shutdown import must_stop_at_exit, raise_if_client_closed
 from fencedlock._runtime.claims.sponsors import find_sponsor
 from fencedlock._runtime.claims.takeover import (
     MAX_POLLS_PER_SECOND,
@@ -36,8 +35,7 @@ from fencedlock._runtime.claims.task_attempts import TaskCall
 from fencedlock._runtime.holds.context_holds import Slot, holds_of_context
 from fencedlock._runtime.holds.handle_record import HandleRecord
 from fencedlock._runtime.holds.holding import make_hold
-from fencedlock._runtime.state.callbacks import is_callback_thread
-from fencedlock._runtime.state.client_state import ClientState, all_states
+from fencedlock._runtime.state.client_state import ClientState
 from fencedlock._runtime.state.local_queues import LocalQueue, inherited_grant
 from fencedlock._runtime.state.reporting import LoggedWait, log_long_wait
 from fencedlock._transport.failures import (
@@ -52,7 +50,6 @@ from fencedlock._transport.failures import (
 from fencedlock._transport.retries import MIN_REQUEST_SECONDS, SLOW_SECONDS, Retries, seconds_until
 from fencedlock._transport.stalls import Attempt
 from fencedlock.errors import (
-    AcquireCancelledError,
     BackendError,
     BackendUnavailableError,
     ConfigurationError,
@@ -714,51 +711,6 @@ def log_holder(state: ClientState, claim: Claim, caller: Owner, inherited: list[
     except FencedLockError as error:
         info = error
     log_long_wait(claim, waiter, info, inherited)
-
-
-def raise_if_client_closed(state: ClientState, name: str) -> None:
-    """Raise AcquireCancelledError if the client was closed during an acquisition."""
-    if state.closed:
-        raise AcquireCancelledError(
-            f"the acquisition of lock {name!r} was cancelled because its client was closed",
-            lock=name,
-        )
-
-
-def must_stop_at_exit(name: str) -> bool:
-    """Return True in a daemon thread, which must not acquire locks once the process is exiting.
-
-    The interpreter does not wait for such a thread, and an error would only print a traceback, so
-    the caller usually stops for good.
-
-    Raises:
-        AcquireCancelledError: The thread is one of ours, for which our exit handler waits.
-    """
-    if not threading.current_thread().daemon:
-        return False
-    if is_callback_thread() or is_service_thread():
-        raise exit_error(name)
-    return True
-
-
-def exit_error(name: str) -> AcquireCancelledError:
-    """Return the error for an acquisition that the exit of the process has ended."""
-    return AcquireCancelledError(
-        f"the acquisition of lock {name!r} was cancelled because the interpreter is shutting down",
-        lock=name,
-    )
-
-
-def let_callers_leases_expire() -> None:
-    """Stop renewing the holds that the caller can't release, because it stops for good.
-
-    A later exit handler that waits for such a lock would otherwise keep the process alive forever.
-    """
-    caller = current_owner()
-    for state in all_states:
-        for hold in state.active_holds():
-            if hold.owner is caller or (hold.acquirer is caller and hold.is_in_statement):
-                hold.expect_release_by(now_seconds())
 
 
 def no_such_hold(record: HandleRecord) -> NotOwnedError:

@@ -13,14 +13,13 @@ from fencedlock._core.responses import ClaimResponse
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.process import finalizing_error
 from fencedlock._runtime.callers.owners import current_owner, raise_if_no_task
-from fencedlock._runtime.claims.acquiring import (
-    Acquisition,
+from fencedlock._runtime.claims.acquiring import Acquisition, log_holder
+from fencedlock._runtime.claims.deadlocks import raise_if_held_by_thread_of_loop
+from fencedlock._runtime.claims.shutdown import (
     exit_error,
     let_callers_leases_expire,
-    log_holder,
     raise_if_client_closed,
 )
-from fencedlock._runtime.claims.deadlocks import raise_if_held_by_thread_of_loop
 from fencedlock._runtime.claims.withdrawing import (
     WITHDRAW_SECONDS,
     give_up,

@@ -21,14 +21,10 @@ from fencedlock._platform.threads import is_service_thread
 from fencedlock._platform.waits import is_main_thread, sleep
 from fencedlock._platform.wakeup import Wakeup
 from fencedlock._runtime.callers.owners import HasClaim, current_owner, this_thread
-from fencedlock._runtime.claims.acquiring import (
-    Acquisition,
-    let_callers_leases_expire,
-    log_holder,
-    must_stop_at_exit,
-)
+from fencedlock._runtime.claims.acquiring import Acquisition, log_holder
 from fencedlock._runtime.claims.cancellation import Cancellation, raise_if_cancelled, subscribers_of
 from fencedlock._runtime.claims.deadlocks import raise_if_deadlocked
+from fencedlock._runtime.claims.shutdown import let_callers_leases_expire, must_stop_at_exit
 from fencedlock._runtime.claims.withdrawing import displace, give_up
 from fencedlock._runtime.holds.executor_jobs import claim_waits, release_after_jobs, running_jobs
 from fencedlock._runtime.holds.handle_record import HandleRecord
