@@ -75,6 +75,12 @@ def main() -> int:
         action="store_true",
         help="compare each step of a Redis server with tests/tools/models (slows the server down)",
     )
+    parser.add_argument(
+        "--beside",
+        type=Path,
+        metavar="FOLDER",
+        help="run a third of the processes from this checkout of another commit",
+    )
     parser.add_argument("--threads", type=int, default=2, help="threads and tasks per process")
     parser.add_argument(
         "--shared-locks", action="store_true", help="use semaphores, RWLocks and elections"
@@ -129,6 +135,7 @@ def main() -> int:
                     is_busy=options.busy,
                     is_planned=options.planned,
                     idle_seconds=options.idle_seconds or new_names.idle_seconds_for(seconds),
+                    beside=options.beside,
                 )
                 if options.model:
                     run.compare_with_model()

@@ -110,7 +110,13 @@ class Slot:
     """A slot for a process of contenders. When the process is killed, another one takes it."""
 
     def __init__(
-        self, name: str, settings: Settings, links: list[Link], log: Path, host: Host | None
+        self,
+        name: str,
+        settings: Settings,
+        links: list[Link],
+        log: Path,
+        host: Host | None,
+        checkout: Path | None,
     ) -> None:
         self.name = name
         self.links = links
@@ -119,6 +125,8 @@ class Slot:
         self.process = ""
         self._settings = settings
         self._log = log
+        self._checkout = checkout
+        """The folder with the processes' version of the library and the tests, or None for ours."""
         self._generation = 0
         self._spare = self._spawn()
         self._running: subprocess.Popen[str] | None = None
@@ -133,7 +141,12 @@ class Slot:
         ]
         with self._log.open("a") as log:
             return subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=log, stderr=log, text=True
+                command,
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                text=True,
+                cwd=self._checkout,
             )
 
     def start(self) -> None:
@@ -237,6 +250,7 @@ class Run:
         is_busy: bool = False,
         is_planned: bool = False,
         idle_seconds: float = new_names.MAX_IDLE_SECONDS,
+        beside: Path | None = None,
     ) -> None:
         self.target = target
         self.nemeses = nemeses
@@ -244,6 +258,7 @@ class Run:
         self.folder = folder
         self.stores = stores
         self.plant = plant
+        self._beside = beside
         self.threads = threads
         self.shared_locks = shared_locks
         self.names: tuple[str, ...] = SHARED_LOCKS if shared_locks else LOCKS
@@ -357,7 +372,9 @@ class Run:
                 idle_seconds=self.schedule.idle_seconds,
                 shortens_records=self.replay is None,  # It knows only the unchanged scripts.
             )
-            slot = Slot(f"p{number}", settings, links, self.folder / f"p{number}.log", host)
+            log = self.folder / f"p{number}.log"
+            checkout = self._beside if number == 0 else None
+            slot = Slot(f"p{number}", settings, links, log, host, checkout)
             self._open.callback(slot.close)
             self.slots.append(slot)
         if self.slow_links:
