@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import fencedlock
-from tests.api.test_public_names import LISTED
 from tests.support.fixture_types import Connect
+from tests.support.public_api import LISTED
 from tests.support.servers import RedisServer
 
 if TYPE_CHECKING:

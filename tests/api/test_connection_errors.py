@@ -3,14 +3,13 @@
 The clients would retry for longer than a test may take, so no test has to measure time.
 """
 
+# ruff: noqa: F811 - fixtures are imported
+
 import asyncio
 import os
-import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import pytest
@@ -19,6 +18,11 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._cli.main import main
 from fencedlock._platform import liveness
+from tests.support.connection_errors import (
+    CALLS,
+    FOR_EVER,
+    web_server,  # noqa: F401
+)
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewProxy, NewRedis, NewServer
 from tests.support.forks import fork_in_python
@@ -27,8 +31,6 @@ from tests.support.proxy import HOLD_AND_CUT
 from tests.support.servers import RedisServer, ServerProcess, free_port
 from tests.support.waiting import eventually
 
-FOR_EVER = 3600
-
 URLS = {
     "redis": "redis://{0}/0",
     "sentinel": "redis+sentinel://{0},{1}/locks",
@@ -36,28 +38,6 @@ URLS = {
     "quorum": "redis+quorum://{0},{1},{2}",
     "etcd": "etcd://{0},{1}",
 }
-
-
-def in_task(client: fencedlock.Client, **arguments: Any) -> None:
-    async def acquire() -> None:
-        await fencedlock.asyncio.FairLock("x", client=client).acquire(**arguments)
-
-    asyncio.run(acquire())
-
-
-CALLS: list[Callable[[fencedlock.Client], object]] = [
-    lambda client: fencedlock.RLock("x", client=client).acquire(),
-    lambda client: fencedlock.FairLock("x", client=client).acquire(timeout=FOR_EVER),
-    lambda client: fencedlock.RLock("x", client=client).acquire(blocking=False),
-    lambda client: fencedlock.MultiLock(
-        [fencedlock.RLock("a", client=client), fencedlock.RLock("b", client=client)]
-    ).acquire(),
-    lambda client: fencedlock.Election("e", client=client).campaign(),
-    fencedlock.Client.ping,
-    in_task,
-    partial(in_task, timeout=FOR_EVER),
-    partial(in_task, blocking=False),
-]
 
 
 @pytest.fixture
@@ -103,29 +83,6 @@ def test_an_unknown_host_fails_immediately(kind: str, connect: Connect) -> None:
     url = URLS[kind].format("a.invalid", "b.invalid", "c.invalid")
     with pytest.raises(fencedlock.BackendUnavailableError, match="check the host name"):
         fencedlock.RLock("x", client=connect(url, outage_timeout=FOR_EVER)).acquire()
-
-
-@pytest.fixture
-def web_server() -> Iterator[str]:
-    """The address of a server that responds to everything as nginx does to a bad request."""
-
-    def serve() -> None:
-        while True:
-            connection, _ = listener.accept()
-            with connection, suppress(OSError):
-                if done.is_set():
-                    return
-                connection.recv(4096)
-                connection.sendall(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
-
-    done = threading.Event()
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        thread = threading.Thread(target=serve)
-        thread.start()
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
-        done.set()
-        socket.create_connection(listener.getsockname()).close()
-        thread.join()
 
 
 @pytest.mark.smoke

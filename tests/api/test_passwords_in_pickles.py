@@ -22,10 +22,10 @@ from fencedlock._client import logins
 from fencedlock._client.client import config_of
 from fencedlock._transport.urls import Address, Host, parsed
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
-from tests.api.test_pickle_compatibility import locks
 from tests.support.fixture_types import Connect
+from tests.support.logins import SECRET, Login, login, on
+from tests.support.pickled_locks import locks
 from tests.support.waiting import collect_garbage
-from tests.transport.test_password_rotation import SECRET, Login, login, on
 
 __all__ = ["login"]
 

@@ -16,11 +16,9 @@ from types import ModuleType
 
 import pytest
 
-from tests.docs.test_reference import MODULES, NEEDS_A_DJANGO_PROJECT
+from tests.support.public_api import LISTED
 
 PINNED = Path(__file__).with_name("public_names.txt")
-
-LISTED = sorted(name for name in MODULES if MODULES[name] and name != NEEDS_A_DJANGO_PROJECT)
 
 
 def attributes_of_instances(cls: type) -> list[str]:

@@ -13,7 +13,7 @@ import fencedlock
 from fencedlock import ConfigurationError
 from tests.support.fixture_types import Connect, NewRedis
 from tests.support.servers import RedisServer, free_port
-from tests.transport.test_urls import SECRET, everything_told
+from tests.support.told_secrets import SECRET, everything_told
 
 
 def refusal(target: object) -> str:

@@ -8,8 +8,8 @@ import pytest
 import fencedlock
 from fencedlock._cli.main import main
 from fencedlock._core.capabilities import Feature
-from tests.backends.postgresql.test_promotion import promoted_after_a_crash
 from tests.support.any_server import any_kind_of, restart_empty
+from tests.support.promotions import promoted_after_a_crash
 from tests.support.servers import wait_for_replicas
 from tests.support.waiting import eventually, reaches
 

@@ -14,9 +14,9 @@ import pytest
 
 import fencedlock
 from fencedlock._core.validation import MAX_NAME_BYTES
-from tests.cli.test_run_command import RUN, RUN_WITHOUT_PROC, Shell, needs_linux
 from tests.support.fixture_types import Connect
 from tests.support.programs import kill_group
+from tests.support.run_command import RUN, RUN_WITHOUT_PROC, Shell, needs_linux
 from tests.support.servers import LockServer, RedisServer
 from tests.support.waiting import eventually
 

@@ -9,7 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,13 +21,11 @@ import pytest
 import fencedlock
 from fencedlock._cli.main import main
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
-from tests.support.programs import ROOT
+from tests.support.run_command import RUN, RUN_WITHOUT_PROC, Shell, needs_linux
 from tests.support.servers import KEEPS_DATA, RedisServer
 from tests.support.waiting import eventually
 
 RUNS = int(os.environ.get("FENCEDLOCK_RUNS", "2"))
-RUN = f"{shlex.quote(sys.executable)} -m fencedlock run"
-Shell = Callable[[str], Any]
 
 
 @pytest.fixture
@@ -259,16 +257,6 @@ def test_a_signal_ends_the_wait_for_background_jobs(shell: Shell) -> None:
     eventually(lambda: not psutil.pid_exists(command))
     run.terminate()
     assert (run.wait(), psutil.pid_exists(job)) == (0, False)
-
-
-WITHOUT_PROC = """
-import sys, tests.tools.like_macos.hiding as hiding
-hiding.hide()
-from fencedlock._cli.main import main
-sys.exit(main())
-"""
-RUN_WITHOUT_PROC = f"env PYTHONPATH={ROOT} {shlex.join([sys.executable, '-c', WITHOUT_PROC])} run"
-needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc, or hides it")
 
 
 @needs_linux

@@ -20,7 +20,7 @@ import fencedlock
 from fencedlock.compat import _steps as steps
 from fencedlock.compat import redis_lock, redis_py
 from fencedlock.compat._keys import _ISSUE_TOKEN, TOKEN_KEY, _is_lasting
-from tests.contract.test_released_tokens import commits
+from tests.support.commits import commits
 from tests.support.drop_ins import DROP_INS, NOT_OWNED, Locks, each_of, original_of
 from tests.support.fixture_types import NewProxy, NewRedis
 from tests.support.proxy import HOLD, HOLD_AND_CUT

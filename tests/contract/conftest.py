@@ -10,6 +10,7 @@ import pytest
 import fencedlock
 from tests.contract.contract_helpers import REQUEST_SECONDS, TTL_SECONDS, Queue
 from tests.support.actors import Actor, NewActor
+from tests.support.clients import client_of_each_backend  # noqa: F401
 from tests.support.contenders import Contender
 from tests.support.executors import UnrelatedThreads
 from tests.support.fixture_types import Connect, NewContender
@@ -25,11 +26,6 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 @pytest.fixture(params=["thread", "process", "task"])
 def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
-
-
-@pytest.fixture
-def client(backend: LockServer, connect: Connect) -> fencedlock.Client:
-    return connect(backend.url, ttl=10)
 
 
 @pytest.fixture

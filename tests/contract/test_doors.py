@@ -17,10 +17,9 @@ import fencedlock
 import fencedlock.asyncio as tasks
 from fencedlock import NotOwnedError
 from fencedlock.testing import lose
-from tests.contract.test_covered_code import client, here  # noqa: F401
+from tests.support.clients import client_in_memory  # noqa: F401
+from tests.support.covered_work import here
 from tests.support.programs import ROOT
-
-# ruff: noqa: F811 - the fixture is imported
 
 KINDS = {
     "RLock": lambda api, name, client: api.RLock(name, client=client),

@@ -10,10 +10,8 @@ import pytest
 
 import fencedlock
 import fencedlock.asyncio
-from tests.contract.test_covered_code import client  # noqa: F401
+from tests.support.clients import client_in_memory  # noqa: F401
 from tests.support.waiting import collect_garbage, eventually
-
-# ruff: noqa: F811 - the fixture is imported
 
 
 def in_finalizer(function):

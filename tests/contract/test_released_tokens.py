@@ -6,7 +6,6 @@ import dataclasses
 import os
 import pickle
 import selectors
-import sqlite3
 import threading
 import weakref
 from contextlib import closing
@@ -17,30 +16,9 @@ import fencedlock
 import fencedlock.asyncio
 from fencedlock._core.capabilities import Feature
 from fencedlock.fencing._checks import holds_with
-from fencedlock.fencing.sqlite import SQLiteFence
 from fencedlock.testing import hold_elsewhere, lose
+from tests.support.commits import commits
 from tests.support.waiting import collect_garbage, eventually
-
-FENCE = SQLiteFence()
-
-
-@pytest.fixture
-def client(backend, connect):
-    return connect(backend.url)
-
-
-def commits(token, inside=lambda: None):
-    """Return False if the token is stale, although the fence has seen no other token."""
-    with closing(sqlite3.connect(":memory:", autocommit=True)) as db:
-        FENCE.create(db)
-        try:
-            with FENCE.transaction(db, token):
-                inside()
-        except fencedlock.StaleTokenError as error:
-            assert "this process has released the lock" in str(error)
-            return False
-    return True
-
 
 KINDS = {
     "RLock": fencedlock.RLock,

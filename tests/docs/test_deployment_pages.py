@@ -20,10 +20,10 @@ import pytest
 import fencedlock
 from tests.backends.etcd.ready import ready_client
 from tests.docs.pages import DOCS, Addresses, named_block, save_files
-from tests.environments.test_uwsgi import find_uwsgi
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
 from tests.support.programs import PATIENCE_SECONDS, ROOT, Program
+from tests.support.server_programs import find_uwsgi
 from tests.support.servers import LockServer, free_port
 from tests.support.waiting import eventually
 

@@ -20,6 +20,7 @@ import pytest
 import fencedlock
 from fencedlock.compat import redis_py
 from tests.docs.pages import DOCS, TIMEOUT_SECONDS
+from tests.support.clients import client_in_memory  # noqa: F401
 from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer
 
@@ -42,11 +43,6 @@ with transaction.atomic():
         raise ValueError
 assert cursor.execute("SELECT count(*) FROM payments").fetchone() == (0,)
 """
-
-
-@pytest.fixture
-def client(connect: Connect, name: str) -> fencedlock.Client:
-    return connect("memory://", namespace=name)
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 import fencedlock
 from fencedlock._platform.process import IS_FREE_THREADED
 from tests.support.fixture_types import Connect, ServerOf
-from tests.support.programs import Program
+from tests.support.programs import Program, finished
 from tests.support.servers import LockServer, RedisServer
 
 pytestmark = [
@@ -22,12 +22,6 @@ pytestmark = [
         IS_FREE_THREADED, reason="the scenario needs a build of Python with the GIL"
     ),
 ]
-
-
-def finished(program: Program, server: LockServer, name: str) -> None:
-    program.expect("done")
-    program.end()
-    assert server.leftovers(name) == set()
 
 
 @pytest.mark.slow

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.environments.test_fork_from_c import finished
-from tests.support.programs import Program
+from tests.support.programs import Program, finished
 from tests.support.servers import LockServer, RedisServer
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork()")

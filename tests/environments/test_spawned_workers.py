@@ -4,7 +4,7 @@ Only the private ``Process._parent_pid`` shows this. The other tests of CI use a
 workers Linux marks as forked.
 """
 
-from tests.environments.test_process_pools import Script, script  # noqa: F401
+from tests.support.pool_scripts import Script, script  # noqa: F401
 
 # ruff: noqa: F811 - the fixture is imported
 

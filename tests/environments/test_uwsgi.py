@@ -6,7 +6,6 @@ Python's fork hooks.
 
 import json
 import signal
-import subprocess
 import sys
 import urllib.error
 import urllib.request
@@ -19,25 +18,12 @@ from typing import Any
 import pytest
 
 from tests.support.programs import ROOT, Program
+from tests.support.server_programs import find_uwsgi
 from tests.support.servers import LockServer, free_port
 from tests.support.waiting import eventually
 
 WORKERS = 3
 TIMES = 40
-
-
-def find_uwsgi() -> str:
-    """Return the path of uwsgi. Skip the test if uWSGI is missing or does not start."""
-    found = Path(sys.prefix, "bin", "uwsgi")
-    if not found.exists():
-        pytest.skip(
-            "uWSGI is not installed: pip install pyuwsgi, or, where there is no wheel and a "
-            "compiler, uwsgi"
-        )
-    works = subprocess.run([found, "--version"], capture_output=True, text=True, check=False)
-    if works.returncode != 0:
-        pytest.skip(f"uWSGI does not start here: {works.stderr[-200:]}")
-    return str(found)
 
 
 def ask(port: int, path: str) -> Any:

@@ -18,9 +18,9 @@ from fencedlock.contrib.asgi import LockErrorMiddleware
 from fencedlock.contrib.fastapi import fenced
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from tests.fencing.stores import stores_of
-from tests.fencing.test_transaction import on_drivers, shop  # noqa: F401
 from tests.integrations.payments import post_to_asgi
 from tests.support.programs import ROOT
+from tests.support.transaction_shop import on_drivers, shop  # noqa: F401
 
 # ruff: noqa: F811 - the fixture is imported
 

@@ -10,7 +10,7 @@ from django.db.transaction import atomic
 import fencedlock
 from fencedlock import ConfigurationError
 from fencedlock.testing import hold_elsewhere
-from tests.fencing.test_django_old_objects import bank, deposit, open_bank  # noqa: F401
+from tests.support.django_bank import bank, deposit, open_bank  # noqa: F401
 
 # ruff: noqa: F811 - the fixtures are imported
 

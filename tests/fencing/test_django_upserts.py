@@ -1,6 +1,6 @@
 """An upsert of an old Django object is checked only for the fields that it overwrites."""
 
-from tests.fencing.test_django_old_objects import (  # noqa: F401
+from tests.support.django_bank import (  # noqa: F401
     Bank,
     bank,
     open_bank,

@@ -12,14 +12,10 @@ from fencedlock.fencing.etcd import EtcdFence
 from fencedlock.fencing.redis import RedisFence
 from tests.fencing.stores import STORES, Store
 from tests.fencing.writers import IN_PROCESS, OTHERS, each_fence, open_fence
+from tests.support.clients import client_in_memory  # noqa: F401
 from tests.support.fixture_types import Connect, ServerOf
 
 ADVICE = "do not repeat the committed"
-
-
-@pytest.fixture
-def client(connect: Connect) -> Client:
-    return connect("memory://")
 
 
 @each_fence(*STORES, *OTHERS, *IN_PROCESS)

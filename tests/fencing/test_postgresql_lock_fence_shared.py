@@ -28,9 +28,9 @@ from tests.fencing.shop import (
     Shop,
     value,
 )
-from tests.fencing.test_postgresql_lock_fence_drivers import done, each_driver, opened
 from tests.support.contenders import visit
 from tests.support.fixture_types import Connect
+from tests.support.postgresql_drivers import done, each_driver, opened
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.waiting import eventually
 

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from fencedlock import ConfigurationError
-from tests.fencing.test_sqlalchemy_old_objects import Account, Shop, shop  # noqa: F401
+from tests.support.sqlalchemy_shop import Account, Shop, shop  # noqa: F401
 
 # ruff: noqa: F811 - the fixture is imported
 

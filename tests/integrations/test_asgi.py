@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
 import fencedlock
-from tests.contract.test_covered_code import ask, client, run  # noqa: F401
+from tests.support.clients import client_in_memory  # noqa: F401
+from tests.support.covered_work import ask, run  # noqa: F401
 
 # ruff: noqa: F811 - the fixtures are imported
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integrations.test_django_url import project, server_kind  # noqa: F401
+from tests.support.django_projects import project, server_kind  # noqa: F401
 
 # ruff: noqa: F811 - the fixtures are imported
 

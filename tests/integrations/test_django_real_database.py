@@ -4,7 +4,7 @@ Only the private ``_TestState`` of Django shows that tests run, and nothing is r
 The other tests of this rule are too slow for CI.
 """
 
-from tests.integrations.test_django_url import Project, project, server_kind  # noqa: F401
+from tests.support.django_projects import Project, project, server_kind  # noqa: F401
 
 # ruff: noqa: F811 - the fixtures are imported
 

@@ -13,7 +13,8 @@ from fastapi.concurrency import run_in_threadpool
 import fencedlock
 import fencedlock.asyncio
 from fencedlock.contrib.fastapi import fenced
-from tests.contract.test_covered_code import client, run  # noqa: F401
+from tests.support.clients import client_in_memory  # noqa: F401
+from tests.support.covered_work import run  # noqa: F401
 from tests.support.waiting import eventually, is_free
 
 # ruff: noqa: F811 - the fixtures are imported

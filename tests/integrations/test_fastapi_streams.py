@@ -20,10 +20,8 @@ from fencedlock.contrib.asgi import LockErrorMiddleware
 from fencedlock.contrib.fastapi import fenced
 from fencedlock.fencing.sqlite import SQLiteFence
 from fencedlock.testing import lose
-from tests.contract.test_covered_code import client  # noqa: F401
+from tests.support.clients import client_in_memory  # noqa: F401
 from tests.support.waiting import collect_garbage, eventually, is_free
-
-# ruff: noqa: F811 - the fixture is imported
 
 RESPONSES = {
     "lines": {},

@@ -27,8 +27,8 @@ from fencedlock.contrib.fastapi import fenced
 from fencedlock.fencing.sqlite import SQLiteFence
 from fencedlock.testing import hold_elsewhere, lose
 from tests.fencing.conftest import new_database  # noqa: F401
-from tests.fencing.test_django_old_objects import bank, deposit, open_bank  # noqa: F401
 from tests.integrations.payments import PAY, django_serving, post_to_asgi
+from tests.support.django_bank import bank, deposit, open_bank  # noqa: F401
 
 # ruff: noqa: F811 - the fixtures are imported
 

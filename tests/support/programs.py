@@ -105,3 +105,10 @@ class Program:
         self.process.stdin.close()
         self._reader.join(10)
         self.process.stdout.close()
+
+
+def finished(program, server, name):
+    """Assert that a program ends after the word "done", and leaves nothing of a lock behind."""
+    program.expect("done")
+    program.end()
+    assert server.leftovers(name) == set()

@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -51,3 +52,17 @@ def version_of(program: str) -> tuple[int, ...]:
     output = subprocess.check_output([program, "--version"], text=True, timeout=60)
     found = re.search(r"\d+(\.\d+)*", output)
     return tuple(map(int, found[0].split("."))) if found else ()
+
+
+def find_uwsgi() -> str:
+    """Return the path of uwsgi. Skip the test if uWSGI is missing or does not start."""
+    found = Path(sys.prefix, "bin", "uwsgi")
+    if not found.exists():
+        pytest.skip(
+            "uWSGI is not installed: pip install pyuwsgi, or, where there is no wheel and a "
+            "compiler, uwsgi"
+        )
+    works = subprocess.run([found, "--version"], capture_output=True, text=True, check=False)
+    if works.returncode != 0:
+        pytest.skip(f"uWSGI does not start here: {works.stderr[-200:]}")
+    return str(found)

@@ -11,7 +11,7 @@ from fencedlock._client.client import config_of
 from fencedlock._transport.url_objects import unwrapped
 from fencedlock._transport.urls import Host, parsed
 from tests.support.fixture_types import Connect, ServerOf
-from tests.transport.test_urls import SECRET, everything_told
+from tests.support.told_secrets import SECRET, everything_told
 
 pydantic = pytest.importorskip("pydantic")
 sqlalchemy = pytest.importorskip("sqlalchemy")

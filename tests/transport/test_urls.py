@@ -6,7 +6,6 @@ An invalid URL is rejected before any I/O. No repr, error or log message shows a
 import json
 import logging
 import pickle
-import traceback
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -32,8 +31,7 @@ from fencedlock._client.client import config_of, server_and_namespace_of
 from fencedlock._transport.urls import Host, parsed, without_password
 from tests.support.fixture_types import Connect, NewRedis, ServerOf
 from tests.support.servers import RedisServer, free_port
-
-SECRET = "S3cret"
+from tests.support.told_secrets import SECRET, everything_told
 
 SHOWN = {
     "redis://:S3cret@h:1/0": "redis://h:1/0",
@@ -94,19 +92,6 @@ REFUSED = [
     "etcds://joe:S3cret@h?cert=own.pem",
     "embedded://joe:S3cret@/tmp",
 ]
-
-
-def everything_told(error: BaseException) -> str:
-    """Return the text of an error as it is logged, and of all errors that led to it.
-
-    It includes those that a traceback leaves out.
-    """
-    told = "".join(traceback.format_exception(error)) + repr(error) + str(vars(error))
-    told = told.split("fencedlock.errors.")[-1]  # omits the lines of this test's code
-    while error.__cause__ or error.__context__:
-        error = error.__cause__ or error.__context__  # type: ignore[assignment]
-        told += repr(error) + str(vars(error))
-    return told
 
 
 @pytest.mark.parametrize("url", SHOWN)

@@ -8,8 +8,8 @@ import fencedlock
 from fencedlock._cli.doctor import examine
 from fencedlock.fencing.postgresql import PostgreSQLLockFence
 from tests.backends.postgresql.databases import url_of
-from tests.backends.postgresql.test_promotion import fail_over, stall
 from tests.support.actors import CONFLICTING_ROLE, Actor
+from tests.support.promotions import fail_over, stall
 from tests.support.waiting import eventually, reaches
 
 COMPILED = "SELECT query FROM pg_stat_statements WHERE jit_functions > 0"

@@ -12,8 +12,8 @@ import fencedlock
 from fencedlock._cli.main import main
 from fencedlock.fencing.postgresql import PostgreSQLFence, PostgreSQLLockFence
 from tests.backends.postgresql.helpers import exercise
-from tests.fencing.test_postgresql_lock_fence_drivers import done, each_driver, opened
 from tests.support.fixture_types import Connect, NewContender
+from tests.support.postgresql_drivers import done, each_driver, opened
 from tests.support.postgresql_servers import PgpoolServer, PostgreSQLLockServer
 
 pytestmark = pytest.mark.slow

@@ -6,9 +6,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 import fencedlock
-from tests.backends.postgresql.test_promotion import FOREVER, fail_over, stall
 from tests.support.actors import CONFLICTING_ROLE, Actor
 from tests.support.postgresql_servers import PgBouncerServer
+from tests.support.promotions import FOREVER, fail_over, stall
 from tests.support.waiting import eventually, reaches
 
 pytestmark = pytest.mark.slow

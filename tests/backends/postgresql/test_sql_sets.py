@@ -10,7 +10,9 @@ from fencedlock._backends.postgresql.schema import DDL
 from fencedlock._backends.postgresql.transport import pool
 from tests.backends.postgresql.helpers import pool_of
 from tests.backends.postgresql.services import results
-from tests.backends.postgresql.test_sql_fast_paths import (
+from tests.support.contenders import visit
+from tests.support.postgresql_servers import any_postgresql
+from tests.support.sql_cases import (
     NOW_US,
     Case,
     exclusive_cases,
@@ -19,8 +21,6 @@ from tests.backends.postgresql.test_sql_fast_paths import (
     outcomes,
     replaced,
 )
-from tests.support.contenders import visit
-from tests.support.postgresql_servers import any_postgresql
 from tests.support.waiting import eventually, is_free
 
 NO_FALLBACK = """

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fencedlock._backends.redis.scripts import scripts_of
-from tests.backends.redis.test_redis_key_expiry import KINDS, World
+from tests.support.redis_records import KINDS, World
 
 pytest.importorskip("lupa")
 

@@ -12,7 +12,7 @@ import fencedlock
 from fencedlock import Client
 from fencedlock._base.handle import handle_of
 from fencedlock._runtime.upkeep.lifecycle import release_at_exit
-from tests.support.fixture_types import Connect
+from tests.support.clients import client_in_memory  # noqa: F401
 from tests.support.interrupts import exit_of_statement
 from tests.support.waiting import collect_garbage, eventually, wait_for_heartbeat
 
@@ -27,11 +27,6 @@ MANAGERS: dict[str, Callable[[Client, str], Any]] = {
     "MultiLock": lambda client, name: fencedlock.MultiLock([fencedlock.RLock(name, client=client)]),
     "Term": lambda client, name: fencedlock.Election(name, client=client).campaign(),
 }
-
-
-@pytest.fixture
-def client(connect: Connect) -> Client:
-    return connect("memory://")
 
 
 @pytest.fixture(params=MANAGERS)

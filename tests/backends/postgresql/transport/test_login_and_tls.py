@@ -11,8 +11,8 @@ import trustme
 
 import fencedlock
 from fencedlock._cli.main import main
-from tests.api.test_connection_errors import CALLS, FOR_EVER, web_server
 from tests.backends.postgresql.databases import Database, NewDatabase
+from tests.support.connection_errors import CALLS, FOR_EVER, web_server
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect, NewContender
@@ -20,8 +20,8 @@ from tests.support.logs import messages_except_pauses
 from tests.support.postgresql_programs import give_to_server
 from tests.support.postgresql_servers import PostgreSQLLockServer, any_postgresql
 from tests.support.servers import RedisServer, free_port
+from tests.support.told_secrets import SECRET, everything_told
 from tests.support.waiting import eventually, queue_up
-from tests.transport.test_urls import SECRET, everything_told
 
 __all__ = ["web_server"]
 
