@@ -15,11 +15,11 @@ _MISTAKES = {
         "lock's name: type a plain space instead"
     ),
     # Any other URL may well be what the lock protects, as in a crawler.
-    r"(?i)\A(\w+=)?(redis|valkey|etcd|postgres|unix|embedded|django)[a-z+]*://": (
+    r"(?i)\A(\w+=)?\W?(redis|valkey|etcd|postgres|unix|embedded|django)[a-z+-]*://": (
         "a lock's name is the URL of a server, and would be stored with any password in it: put "
         "--url before the URL of the lock server, and give the lock a plain name"
     ),
-    r"://[^/:]*:[^/:]*@": (
+    r"://[^/:]*:[^/]*@": (
         "a lock's name has a password, which would be stored with the lock: choose a plain name"
     ),
 }

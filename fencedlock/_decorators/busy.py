@@ -12,7 +12,7 @@ from fencedlock._base.handle import handle_of
 from fencedlock._base.locks import BaseLock
 from fencedlock._platform.log import logger
 from fencedlock._runtime.claims.patient_tries import PatientTry
-from fencedlock._runtime.claims.task_attempts import TaskAttempt, TaskCall
+from fencedlock._runtime.claims.task_attempts import Stage, TaskAttempt, TaskCall
 from fencedlock._token import excerpt
 from fencedlock._transport.failures import has_reason
 from fencedlock.errors import AcquireTimeoutError, ConfigurationError
@@ -55,9 +55,11 @@ class BusyRule:
         task = _celery_task() and _celery_task().app.current_worker_task
         if not task:
             return None
-        # A task that calls itself gets a copy of its request.
-        request = next(each for each in task.request_stack.stack if each.id == task.request.id)
-        attempt = _attempts.setdefault(request, TaskAttempt(str(request.id), request.retries or 0))
+        # A task that calls itself gets a copy of its request. A mocked request is in no stack.
+        requests = [*task.request_stack.stack, task.request]
+        request = next(each for each in requests if each.id == task.request.id)
+        stage = Stage(request.replaced_task_nesting or 0, request.retries or 0)
+        attempt = _attempts.setdefault(request, TaskAttempt(str(request.id), stage))
         is_task = inspect.unwrap(task.run) is inspect.unwrap(function) and attempt.enter(self)
         return TaskCall(attempt, is_task=is_task)
 
@@ -74,10 +76,14 @@ class BusyRule:
         return True
 
 
-def task_is_being_terminated() -> bool:
-    """Return True if a Celery task is being terminated, and its broker will deliver it again."""
+def task_will_come_again() -> bool:
+    """Return True if a Celery task is ending in a way after which its broker delivers it again."""
     task = _celery_task()
-    return bool(task and task.acks_late and isinstance(sys.exception(), SystemExit))
+    if not (task and task.acks_late):
+        return False
+    error: Any = sys.exception()
+    is_rejected = isinstance(error, sys.modules["celery.exceptions"].Reject)
+    return bool(error.requeue) if is_rejected else isinstance(error, SystemExit)
 
 
 def _celery_task() -> Any:

@@ -113,7 +113,7 @@ def test_a_namespace_can_have_inner_quotes_and_blanks(
 
 
 @pytest.mark.parametrize("source", [in_url, in_environment])
-@pytest.mark.parametrize("namespace", ["shop # production", "$TENANT", "$(TENANT)", "shop-$STAGE"])
+@pytest.mark.parametrize("namespace", ["shop # production", "$TENANT", "$(TENANT)", "shop-$stage"])
 def test_a_comment_or_a_variable_is_accepted_only_as_an_argument(
     namespace: str, source: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:

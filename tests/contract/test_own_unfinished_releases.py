@@ -169,3 +169,20 @@ def test_a_try_is_refused_if_its_release_has_handed_the_lock_on(
     assert fencedlock.Lock(name, client=client).acquire(False) is False
     assert waiting.result(60)
     other.release()
+
+
+@pytest.mark.parametrize("loop_is", ["blocked", "stopped"])
+def test_a_thread_does_not_wait_for_a_loop_that_cannot_run(loop_is, server, connect, name):
+    client = connect(server.url)
+    try_in_thread = partial(fencedlock.Lock(name, client=client).acquire, blocking=False)
+
+    async def give_up():
+        waiter = asyncio.create_task(fencedlock.asyncio.Lock(name, client=client).acquire())
+        await asyncio.to_thread(eventually, lambda: client.inspect(name).waiters)
+        waiter.cancel()
+        await asyncio.wait([waiter])
+        return try_in_thread() if loop_is == "blocked" else None
+
+    with fencedlock.Lock(name, client=connect(server.url)), asyncio.Runner() as runner:
+        assert not runner.run(give_up())
+        assert try_in_thread() is False

@@ -2,9 +2,11 @@
 
 import os
 import signal
+import time
 
 import redis
 from celery import Celery
+from celery.exceptions import Reject
 from celery.signals import task_postrun, task_prerun
 
 import fencedlock
@@ -31,10 +33,29 @@ def step(self, story):
         os.kill(os.getpid(), signal.SIGKILL)
     if is_first and story == "retry":
         raise self.retry()
+    if is_first and story == "requeue":
+        raise Reject(requeue=True)
     if story == "visibility":
         broker.blpop("go")
     record(story, "end")
     return "exported"
+
+
+def read_pages(self, story):
+    """Replace the task with itself once, and hold the lock until the second task has begun."""
+    if record(story, "start") > 1:
+        return "exported"
+    try:
+        raise self.replace(self.s(story))
+    finally:
+        while broker.get(f"deliveries/{story}") == b"1":
+            time.sleep(0.01)
+        time.sleep(1)
+
+
+for name, at_least in ("pages", 0), ("kept pages", 600):
+    skipping = fencedlock.exclusive("{story}", busy="skip", at_least=at_least)
+    app.task(skipping(read_pages), name=name, bind=True)
 
 
 @app.task(name="after")

@@ -170,14 +170,9 @@ def deploy(shop):
     return result
 
 
-def kill(shop):
+def fail_once(story, shop):
     shop.start_worker()
-    return shop.send("step", "kill")
-
-
-def retry(shop):
-    shop.start_worker()
-    return shop.send("step", "retry")
+    return shop.send("step", story)
 
 
 def visibility_timeout(shop):
@@ -200,9 +195,10 @@ def visibility_timeout(shop):
 
 STORIES = {
     "deploy": (deploy, {"processes": 1}, []),
-    "kill and redelivery": (kill, {}, ["start"]),
-    "kill and retry": (kill, {"on_lost": "retry"}, ["start"]),
-    "retry": (retry, {}, ["start"]),
+    "kill and redelivery": (partial(fail_once, "kill"), {}, ["start"]),
+    "kill and retry": (partial(fail_once, "kill"), {"on_lost": "retry"}, ["start"]),
+    "retry": (partial(fail_once, "retry"), {}, ["start"]),
+    "requeue": (partial(fail_once, "requeue"), {}, ["start"]),
     "visibility timeout": (visibility_timeout, {"visibility_seconds": 1}, []),
 }
 """What happens, the settings of the workers, and the events before the successful attempt."""
@@ -217,6 +213,13 @@ def test_each_task_runs_once_and_its_chain_ends(story, family, server_of, shop_a
     assert act(shop).get(timeout=120) == "exported"
     events = shop.events(story.split()[0])
     assert [each for each in events if each != "IGNORED"] == [*earlier, "start", "end", "after"]
+
+
+@pytest.mark.parametrize(("task", "result"), [("pages", "exported"), ("kept pages", None)])
+def test_a_task_that_replaces_itself_is_no_second_delivery(task, result, own_server, shop_at):
+    shop = shop_at(own_server().url, ttl=30)
+    shop.start_worker()
+    assert shop.send(task, "pages").get(timeout=120) == result
 
 
 def test_a_deploy_does_not_delay_a_task_whose_lock_is_busy(own_server, connect, shop_at):

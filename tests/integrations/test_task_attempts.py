@@ -5,6 +5,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial, wraps
+from unittest import mock
 
 import pytest
 
@@ -172,14 +173,10 @@ def test_a_task_that_calls_itself_is_its_own_helper(task, client, name):
     assert crawl.apply(["a"]).result == ["b", None]
 
 
-def test_a_task_that_has_replaced_another_one_is_skipped_with_a_result(task, skipping):
-    def first_step():
-        return "first"
-
-    once = skipping(at_least=FOREVER)
-    assert task(once(first_step)).apply(task_id="1").result == "first"
-    second = task(once(work)).apply(task_id="1")
-    assert (second.state, second.result) == ("SUCCESS", None)
+def test_a_task_runs_with_a_mocked_request(task, skipping):
+    job = task(skipping()(work))
+    with mock.patch("celery.app.task.Task.request", called_directly=False):
+        assert job() == "ran"
 
 
 @pytest.mark.slow

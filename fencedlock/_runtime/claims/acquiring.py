@@ -19,7 +19,7 @@ from fencedlock._core.labels import extended_label
 from fencedlock._core.responses import Busy, ClaimResponse, Gone, Grant, Waiting
 from fencedlock._core.shared_locks import READ, PermitRequest
 from fencedlock._platform.clock import now_seconds
-from fencedlock._runtime.callers.owners import new_claim_id
+from fencedlock._runtime.callers.owners import new_claim_id, running_loop
 from fencedlock._runtime.claims.cancellation import Cancellation
 from fencedlock._runtime.claims.deadlocks import raise_if_awaited
 from fencedlock._runtime.claims.patient_tries import PATIENT_POLL_SECONDS, PatientTry
@@ -87,6 +87,8 @@ class Acquisition(ABC):
         detached: The server's name for the detached hold to attach, or empty.
     """
 
+    blocks_thread: bool = True
+    """False for the driver of tasks, whose event loop runs while it waits."""
     claim: Claim | None = None
     """The current claim."""
     session_id: str = ""
@@ -126,7 +128,7 @@ class Acquisition(ABC):
             self._admit()
         self._detached = detached
         if timeout_seconds != math.inf and record.entry.name in record.state.endings.by_name:
-            self._ending = record.state.endings.claims_on(record.entry.name)
+            self._ending = self._claims_being_ended()
         if timeout_seconds != math.inf and (handle := record.handle()):
             self._patience = handle.patience
             self._task_call = handle.task_call
@@ -265,7 +267,6 @@ class Acquisition(ABC):
         """
         if not (self._ending and claim.first_sent_at):  # Otherwise a caller here awaits the lock.
             return False
-        name = self.record.entry.name
         if self._has_outwaited:
             why = "this client's earlier release or withdrawal has not been confirmed: try again"
             _raise_if_no_service(claim, Busy(no_service=why))
@@ -274,12 +275,16 @@ class Acquisition(ABC):
         give_up_at = min(claim.give_up_at, began_at + self.state.outage_timeout)
         until = began_at + self.state.seconds_for_claim(claim, give_up_at)
         while True:
-            self._ending &= self.state.endings.claims_on(name)
+            self._ending &= self._claims_being_ended()
             now = now_seconds()
             if not self._ending or now >= until:
                 return True
             await self.pause(min(until - now, MIN_PAUSE_SECONDS + (now - began_at) / 4))
             self.raise_if_ended()
+
+    def _claims_being_ended(self) -> frozenset[Claim]:
+        blocked_loop = running_loop() if self.blocks_thread else None
+        return self.state.endings.claims_on(self.record.entry.name, blocked_loop)
 
     async def _stop_if_ended(self, claim: Claim) -> None:
         """Raise an error, or never return, if a new claim must not be sent."""

@@ -10,10 +10,10 @@ busy looks for its own task in the labels of the holders:
 """
 
 import re
+from typing import NamedTuple
 
 from fencedlock._core.claims import KEPT, Claim, is_of_client
 from fencedlock._core.info import Detail, Holder
-from fencedlock._core.labels import split_label
 from fencedlock._platform.clock import now_seconds
 from fencedlock._runtime.claims.patient_tries import PATIENT_POLL_SECONDS, rivals_of
 from fencedlock._runtime.state.client_state import ClientState
@@ -22,17 +22,22 @@ EXPIRY_MARGIN_SECONDS = 3.0
 """How long after its end a server may still show a lease. etcd counts in whole seconds."""
 
 
+class Stage(NamedTuple):
+    """Which of the executions that share a task's id is meant. A second delivery has the same."""
+
+    replacements: int
+    """How often the task has replaced itself with another one, which inherits the id."""
+    retries: int
+    """How many attempts have failed and sent a retry since."""
+
+
 class TaskAttempt:
-    """One execution of a task. Its calls take turns, so there is no mutex.
+    """One execution of a task. Its calls take turns, so there is no mutex."""
 
-    Args:
-        task_id: The id that all attempts of the task share.
-        retries: How many attempts have failed and sent a retry. A second delivery does not count.
-    """
-
-    def __init__(self, task_id: str, retries: int) -> None:
-        self.retries: int = retries
-        self.mark: str = f"[task {task_id} retry {retries}]"
+    def __init__(self, task_id: str, stage: Stage) -> None:
+        self.stage: Stage = stage
+        replaced = f"+{stage.replacements}" if stage.replacements else ""
+        self.mark: str = f"[task {task_id}{replaced} retry {stage.retries}]"
         """The end of this attempt's labels."""
         self._task_id = task_id
         self._decorators: set[object] = set()
@@ -44,11 +49,11 @@ class TaskAttempt:
         self._decorators.add(decorator)
         return is_first
 
-    def read(self, label: str | None) -> tuple[str, int] | None:
-        """Return the user's text and the retries, if the label is from an attempt of this task."""
-        text, mark, end = (label or "").rpartition(f"[task {self._task_id} retry ")
-        found = re.fullmatch(r"(\d+)]", end)
-        return (text, int(found[1])) if mark and found else None
+    def stage_in(self, label: str | None) -> Stage | None:
+        """Return the stage in a holder's label, if that is from an attempt of this task."""
+        _, mark, end = (label or "").rpartition(f"[task {self._task_id}")
+        found = re.fullmatch(r"(?:\+(\d+))? retry (\d+)]", end)
+        return Stage(int(found[1] or 0), int(found[2])) if mark and found else None
 
     def has_waited(self, seconds: float) -> bool:
         """Return True if this attempt first met another one that long ago. Its calls share that."""
@@ -83,31 +88,29 @@ class TaskCall:
         if not rivals and not self._has_found_no_holder:
             self._has_found_no_holder = True
             return 0.0  # The holder has just left, and may have been an earlier attempt.
-        own_label = self.attempt.read(split_label(claim.label)[1])
-        assert own_label is not None
+        own = self.attempt.stage
         is_duplicate = False
         for holder in rivals:
-            label = self.attempt.read(holder.label)
-            if label is None:
+            stage = self.attempt.stage_in(holder.label)
+            if stage is None:
                 continue
-            text, retries = label
-            has_failed = self._is_task and retries < self.attempt.retries
+            was_replaced = stage.replacements < own.replacements  # It has done its own work.
+            has_failed = self._is_task and stage < own and not was_replaced
             if has_failed and holder.acquisition_id == KEPT:
                 claim.bound.force_release(holder.token_number, seconds)
                 return 0.0
-            if has_failed or self._may_be_dead(state, claim, holder, retries):
+            if has_failed or self._may_end_soon(state, claim, holder, stage):
                 return PATIENT_POLL_SECONDS
-            # A task that replaces itself with another one passes on its id, but not its label.
-            is_duplicate = is_duplicate or (self._is_task and text == own_label[0])
+            is_duplicate = is_duplicate or (self._is_task and not was_replaced)
         self.is_duplicate = is_duplicate
         return None
 
-    def _may_be_dead(self, state: ClientState, claim: Claim, holder: Holder, retries: int) -> bool:
+    def _may_end_soon(self, state: ClientState, claim: Claim, holder: Holder, stage: Stage) -> bool:
         """Return True until the lease of a holder that was killed would have ended."""
         if holder.acquisition_id == KEPT:
             return False
         is_here = is_of_client(holder.acquisition_id, state.client_id)
-        if is_here and retries == self.attempt.retries and not self._is_task:
+        if is_here and stage == self.attempt.stage and not self._is_task:
             return False  # A helper has met another call of its own attempt.
         closed_seconds = claim.lease_seconds + state.backend.lock_delay_seconds
         return not self.attempt.has_waited(closed_seconds + EXPIRY_MARGIN_SECONDS)

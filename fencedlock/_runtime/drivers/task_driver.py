@@ -72,6 +72,7 @@ def acquire(
 class TaskAcquisition(Acquisition):
     """The driver for tasks."""
 
+    blocks_thread = False
     _wakeup: TaskWakeup
 
     def __init__(
@@ -158,7 +159,7 @@ class TaskAcquisition(Acquisition):
             return None
         stop_waiting(state, claim)
         ended: asyncio.Future[None] = session.loop.create_future()
-        ending = state.endings.begin(claim, now_seconds() + claim.lease_seconds)
+        ending = state.endings.begin(claim, session.loop)
 
         def on_end(succeeded: bool) -> None:
             if not succeeded:
@@ -244,7 +245,7 @@ def release(
             pending.end(None)
         else:
             lock = lock_for_on_lost(state, hold)
-            ending = state.endings.begin(hold.claim, now_seconds() + hold.lease_seconds)
+            ending = state.endings.begin(hold.claim, session.loop)
             on_end = partial(_finish_release, record, hold, pending, ending, lock)
             send_release_in_loop(state, hold, session.calls, on_end)
     except BaseException:  # Interrupts: finish later.

@@ -307,7 +307,7 @@ class ClientState:
         expires_at: Callable[[], float],
     ) -> None:
         """Have the heartbeat remove a claim or its hold from the server. See ``Cleanup``."""
-        finish = partial(self.endings.finish, self.endings.begin(claim, math.inf))
+        finish = partial(self.endings.finish, self.endings.begin(claim))
         self.scheduler.clean_up(what, action, expires_at, claim.bound, finish)
 
     def registered_claims(self) -> list[Claim]:

@@ -4,19 +4,25 @@ Until such an *ending* has reached the server, the lock is busy there although n
 acquisition that has met one must therefore not return False. See ``Acquisition._outwaits_endings``.
 """
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fencedlock._core.claims import Claim
-from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 
 class Ending(NamedTuple):
     """One effort to remove a claim, or its hold, from the server."""
 
     claim: Claim
-    counts_until: float
-    """When to ignore the ending, because an event loop that has stopped never reports its end."""
+    loop: AbstractEventLoop | None
+    """The event loop that has to run for it, or None if the heartbeat sends it."""
+
+    def can_end(self, blocked_loop: object) -> bool:
+        """Return False if waiting for the ending is useless, because its loop does not run."""
+        return self.loop is None or (self.loop is not blocked_loop and self.loop.is_running())
 
 
 class Endings:
@@ -26,9 +32,9 @@ class Endings:
         self.by_name: dict[str, set[Ending]] = {}
         """It has only the names with an ending, so it is usually empty."""
 
-    def begin(self, claim: Claim, counts_until: float) -> Ending:
+    def begin(self, claim: Claim, loop: AbstractEventLoop | None = None) -> Ending:
         """Record an ending, which the caller has to pass to :meth:`finish`."""
-        ending = Ending(claim, counts_until)
+        ending = Ending(claim, loop)
         with STATE_MUTEX:
             self.by_name.setdefault(claim.bound.name, set()).add(ending)
         return ending
@@ -42,8 +48,10 @@ class Endings:
             if not endings:
                 self.by_name.pop(name, None)
 
-    def claims_on(self, name: str) -> frozenset[Claim]:
-        """Return the claims on this lock, in any mode, that are being ended. Takes no mutex."""
-        now = now_seconds()
+    def claims_on(self, name: str, blocked_loop: object) -> frozenset[Claim]:
+        """Return the claims on this lock, in any mode, that are being ended. Takes no mutex.
+
+        ``blocked_loop`` is the event loop that can't run while the caller waits, or None.
+        """
         endings = list(self.by_name.get(name, ()))
-        return frozenset([each.claim for each in endings if now < each.counts_until])
+        return frozenset([each.claim for each in endings if each.can_end(blocked_loop)])

@@ -191,6 +191,27 @@ def test_tries_do_not_wait_in_turn_for_the_commit_of_another_client(
     assert {type(call.exception()) for call in calls} == {fencedlock.BackendUnavailableError}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["thread", "task"])
+@pytest.mark.parametrize("block", ["LOCK fencedlock.locks", "TABLE fencedlock.locks FOR UPDATE"])
+def test_a_crowd_waits_for_another_session_longer_than_the_outage_timeout(
+    block: str, kind: str, start: NewPostgreSQL, connect: Connect
+) -> None:
+    """Its requests hang like commits, but the server works."""
+    server = start()
+    client = connect(server.url, outage_timeout=4)
+    names = [f"orders/{number}" for number in range(24)]
+    for name in names:
+        with fencedlock.Lock(name, client=client):
+            pass
+    with server.connect() as db, callers(kind, client, blocking=True) as begin:
+        with db.transaction():
+            db.execute(block)
+            calls = list(map(begin, names))
+            assert not wait(calls, timeout=12, return_when="FIRST_COMPLETED").done
+        assert [call.result() for call in calls] == [True] * len(names)
+
+
 GIVE_UP = """
 import sys, threading, fencedlock
 

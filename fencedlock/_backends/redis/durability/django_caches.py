@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from fencedlock._backends.redis.transport.clients import REDIS_PORT
-from fencedlock._backends.redis.transport.connector import Database
+from fencedlock._backends.redis.transport.connector import Connector, Database
 
 _FLUSHING_MODULES = ("django.core.cache.backends.redis", "django_redis.", "django_valkey.")
 """Where ``clear()`` is defined as ``FLUSHDB``."""
@@ -17,15 +17,15 @@ _FLUSHING_MODULES = ("django.core.cache.backends.redis", "django_redis.", "djang
 _THIS_HOST = ("localhost", "127.0.0.1", "::1")
 
 
-def flushing_cache(databases: list[Database]) -> str | None:
-    """Return the alias of a cache that would flush the database with these addresses, if any.
+def flushing_cache(connector: Connector) -> str | None:
+    """Return the alias of a cache that would flush the connector's database, if there is one.
 
     Host names are not resolved, because a provider can serve many databases at one IP address.
     """
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
         return None
-    ours = set(map(_normalized, databases))
+    ours = set(map(_normalized, connector.databases))
     for alias, cache in settings.CACHES.items():
         # A cache that is never used can have any settings. If Django can't use it, it flushes none.
         with suppress(AttributeError, ImportError, LookupError, TypeError, ValueError):
