@@ -158,6 +158,16 @@ def test_a_try_raises_if_its_release_stays_unconfirmed(client, name, monkeypatch
     eventually(lambda: not client._state.endings.by_name)
 
 
+@pytest.mark.usefixtures("_patient_timeouts")
+def test_a_call_that_has_waited_gets_no_more_time_for_its_release(client, name, monkeypatch):
+    with fencedlock.Lock(name, client=client):
+        works = fail_until_set(monkeypatch, client, name, "release")
+    monkeypatch.setattr(ThreadAcquisition, "pause", lambda *_: pytest.fail("it waits again"))
+    with pytest.raises(BackendUnavailableError, match="earlier release"):
+        fencedlock.Lock(name, client=client).acquire(timeout=0.5)
+    works.set()
+
+
 def test_a_try_is_refused_if_its_release_has_handed_the_lock_on(
     client, backend, connect, name, queued, after_refusal, monkeypatch
 ):

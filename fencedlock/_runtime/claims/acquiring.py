@@ -113,6 +113,8 @@ class Acquisition(ABC):
     _has_retried_conflict = False
     _ending: frozenset[Claim] = frozenset()
     """The client's claims on this lock that were being ended when the call began."""
+    _had_time_for_endings = False
+    """True if the call's timeout is long enough for them, so that it gets no further time."""
     _has_outwaited = False
     _patience: PatientTry | None = None
     _task_call: TaskCall | None = None
@@ -129,6 +131,7 @@ class Acquisition(ABC):
         self._detached = detached
         if timeout_seconds != math.inf and record.entry.name in record.state.endings.by_name:
             self._ending = self._claims_being_ended()
+            self._had_time_for_endings = timeout_seconds >= MIN_REQUEST_SECONDS
         if timeout_seconds != math.inf and (handle := record.handle()):
             self._patience = handle.patience
             self._task_call = handle.task_call
@@ -265,9 +268,11 @@ class Acquisition(ABC):
         Raises:
             BackendUnavailableError: The lock is still busy, and they have not ended in time.
         """
+        if self._had_time_for_endings:
+            self._ending &= self._claims_being_ended()
         if not (self._ending and claim.first_sent_at):  # Otherwise a caller here awaits the lock.
             return False
-        if self._has_outwaited:
+        if self._had_time_for_endings or self._has_outwaited:
             why = "this client's earlier release or withdrawal has not been confirmed: try again"
             _raise_if_no_service(claim, Busy(no_service=why))
         self._has_outwaited = True
