@@ -29,6 +29,8 @@ def run(url, *options):
 @pytest.fixture(params=["function", "coroutine", "generator", "limited"])
 def call(request):
     """Makes a call that skips a busy lock "x", by default as a job. Returns "ran" or None."""
+    if request.param == "limited":  # Only Celery can make that a job.
+        app = pytest.importorskip("celery").Celery(set_as_current=False)
 
     def function():
         return "ran"
@@ -49,7 +51,6 @@ def call(request):
                 return asyncio.run(decorate(coroutine)())
             case "generator":
                 return "".join(decorate(generator)()) or None
-        app = pytest.importorskip("celery").Celery(set_as_current=False)
         task = app.task(fencedlock.limited("x", 1, **options)(function), shared=False)
         return task.apply(throw=True).result if is_job else task()
 
