@@ -196,3 +196,24 @@ def test_a_thread_does_not_wait_for_a_loop_that_cannot_run(loop_is, server, conn
     with fencedlock.Lock(name, client=connect(server.url)), asyncio.Runner() as runner:
         assert not runner.run(give_up())
         assert try_in_thread() is False
+
+
+def test_an_interrupted_release_stops_counting_after_its_lease(server, connect, name, monkeypatch):
+    client = connect(server.url, ttl=2)
+    lock = fencedlock.asyncio.Lock(name, client=client)
+    other = fencedlock.Lock(name, client=connect(server.url))
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    async def release_and_try():
+        await lock.acquire()
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(task_driver, "send_release_in_loop", interrupt)
+            lock.release()
+        assert await asyncio.to_thread(other.acquire)
+        await asyncio.sleep(2)
+        return await lock.acquire(blocking=False)
+
+    assert asyncio.run(release_and_try()) is False
+    other.release()

@@ -7,6 +7,7 @@ acquisition that has met one must therefore not return False. See ``Acquisition.
 from typing import TYPE_CHECKING, NamedTuple
 
 from fencedlock._core.claims import Claim
+from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.state_mutex import STATE_MUTEX
 
 if TYPE_CHECKING:
@@ -19,10 +20,15 @@ class Ending(NamedTuple):
     claim: Claim
     loop: AbstractEventLoop | None
     """The event loop that has to run for it, or None if the heartbeat sends it."""
+    began_at: float
 
     def can_end(self, blocked_loop: object) -> bool:
-        """Return False if waiting for the ending is useless, because its loop does not run."""
-        return self.loop is None or (self.loop is not blocked_loop and self.loop.is_running())
+        """Return False if waiting for the ending is useless."""
+        if self.loop is None:
+            return True
+        if now_seconds() >= self.began_at + self.claim.lease_seconds:
+            return False  # After an interrupt, the loop never reports the end.
+        return self.loop is not blocked_loop and self.loop.is_running()
 
 
 class Endings:
@@ -34,7 +40,7 @@ class Endings:
 
     def begin(self, claim: Claim, loop: AbstractEventLoop | None = None) -> Ending:
         """Record an ending, which the caller has to pass to :meth:`finish`."""
-        ending = Ending(claim, loop)
+        ending = Ending(claim, loop, now_seconds())
         with STATE_MUTEX:
             self.by_name.setdefault(claim.bound.name, set()).add(ending)
         return ending
