@@ -53,7 +53,6 @@ def test_type_errors_of_client_factory_methods_name_the_class(name: str) -> None
         getattr(fencedlock, name)("x", timeout=3, client=client)
 
 
-@pytest.mark.smoke
 @every_class
 def test_the_signature_lists_every_argument(cls: Any) -> None:
     parameters = inspect.signature(cls).parameters
@@ -72,7 +71,6 @@ def test_a_client_callback_passed_to_a_lock_is_rejected_with_advice(
         cls("x", **{callback: print})
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
 def test_rwlock_acquire_has_the_signature_of_rlock_acquire(package: Any) -> None:
     rw = package.RWLock("x")
@@ -81,7 +79,6 @@ def test_rwlock_acquire_has_the_signature_of_rlock_acquire(package: Any) -> None
     assert inspect.signature(rw.write.acquire) == expected
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("package", [fencedlock, fencedlock.asyncio])
 @pytest.mark.parametrize("name", ["Permit", "Term", "ReadLock", "WriteLock"])
 def test_release_of_shared_locks_and_terms_has_no_keep_argument(package: Any, name: str) -> None:
@@ -100,14 +97,12 @@ def test_read_lock_and_write_lock_classes_are_exported(package: Any) -> None:
     assert type(rw.write) is package.WriteLock
 
 
-@pytest.mark.smoke
 def test_a_decorator_without_a_lock_name_is_rejected() -> None:
     for decorator in (fencedlock.exclusive, fencedlock.requires):
         with pytest.raises(fencedlock.ConfigurationError, match="needs the name of a lock"):
             decorator(print)  # type: ignore[arg-type]
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("call", "words"),
     [
@@ -122,7 +117,6 @@ def test_a_type_error_suggests_the_correct_call(call: Callable[[], object], word
         call()
 
 
-@pytest.mark.smoke
 def test_an_invalid_client_argument_is_rejected_with_advice(server: RedisServer) -> None:
     with server.client() as raw:
         for wrong in (server.url, raw):

@@ -65,7 +65,6 @@ def with_tls(kind: str, server: RedisServer) -> str:
     return URLS[kind].format(*(f"127.0.0.1:{port}" for port in ports)).replace("redis", "rediss")
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("kind", URLS)
 def test_a_closed_port_fails_immediately(
     kind: str, assert_told: Callable[[str, str], None]
@@ -77,7 +76,6 @@ def test_a_missing_socket_file_fails_immediately(assert_told: Callable[[str, str
     assert_told("unix:///no/such.sock", r"can't connect to .*/no/such\.sock.*check the address")
 
 
-@pytest.mark.slow  # DNS resolution can be slow
 @pytest.mark.parametrize("kind", URLS)
 def test_an_unknown_host_fails_immediately(kind: str, connect: Connect) -> None:
     url = URLS[kind].format("a.invalid", "b.invalid", "c.invalid")
@@ -85,7 +83,6 @@ def test_an_unknown_host_fails_immediately(kind: str, connect: Connect) -> None:
         fencedlock.RLock("x", client=connect(url, outage_timeout=FOR_EVER)).acquire()
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("scheme", "words"),
     [
@@ -99,7 +96,6 @@ def test_a_web_server_is_reported_as_the_wrong_kind_of_server(
     assert_told(f"{scheme}://{web_server}", words)
 
 
-@pytest.mark.smoke
 def test_a_scheme_that_does_not_match_the_server_is_reported(
     server: RedisServer, etcd_server: EtcdServer, assert_told: Callable[[str, str], None]
 ) -> None:
@@ -113,7 +109,6 @@ def test_a_scheme_that_does_not_match_the_server_is_reported(
     assert_told(f"redis+sentinel://{address}/locks", "it is not a sentinel")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster"])
 def test_tls_to_a_plaintext_server_suggests_the_doctor_command(
     kind: str, server: RedisServer, connect: Connect
@@ -123,7 +118,6 @@ def test_tls_to_a_plaintext_server_suggests_the_doctor_command(
         fencedlock.RLock("x", client=client).acquire()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster"])
 def test_calls_that_are_shorter_than_a_handshake_learn_that_the_server_lacks_tls(
     kind: str, server: RedisServer, connect: Connect
@@ -138,7 +132,6 @@ def test_calls_that_are_shorter_than_a_handshake_learn_that_the_server_lacks_tls
     eventually(is_told)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["redis", "sentinel", "cluster", "quorum"])
 def test_the_doctor_finds_out_that_a_server_lacks_tls(
     kind: str, server: RedisServer, capsys: pytest.CaptureFixture[str]
@@ -147,7 +140,6 @@ def test_the_doctor_finds_out_that_a_server_lacks_tls(
     assert "this port does not use TLS: use redis://" in capsys.readouterr().err
 
 
-@pytest.mark.smoke
 def test_a_plain_connection_to_a_single_node_cluster_is_rejected(
     own_server: NewRedis, connect: Connect, assert_told: Callable[[str, str], None]
 ) -> None:
@@ -159,7 +151,6 @@ def test_a_plain_connection_to_a_single_node_cluster_is_rejected(
             fencedlock.RLock("x", client=connect(raw)).acquire()
 
 
-@pytest.mark.slow
 def test_sentinel_fails_on_a_wrong_scheme_but_waits_for_a_failover(
     own_server: Callable[..., Any], connect: Connect, assert_told: Callable[[str, str], None]
 ) -> None:
@@ -188,7 +179,6 @@ def test_all_concurrent_acquires_get_the_connection_error(kind: str, connect: Co
         assert isinstance(error, fencedlock.BackendUnavailableError)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("command", ["ls", "doctor", "demo", "run x"])
 def test_cli_commands_report_an_unusable_url(
     command: str, capfd: pytest.CaptureFixture[str]
@@ -204,7 +194,6 @@ def test_cli_commands_report_an_unusable_url(
 # --- cases in which the client retries or succeeds
 
 
-@pytest.mark.smoke
 def test_a_quorum_needs_only_a_majority_of_reachable_addresses(
     own_server: NewRedis, connect: Connect
 ) -> None:
@@ -224,7 +213,6 @@ def test_a_quorum_needs_only_a_majority_of_reachable_addresses(
     back.join()
 
 
-@pytest.mark.smoke
 def test_etcd_needs_only_one_reachable_endpoint(
     etcd_server: EtcdServer, connect: Connect, name: str
 ) -> None:
@@ -268,7 +256,6 @@ def test_a_forked_child_remembers_that_the_server_was_reached(
     assert os.waitpid(pid, 0)[1] == 0
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("command", [b"HELLO", b"TIME"])
 @pytest.mark.parametrize("reaction", [b"-ERR unknown command\r\n", b"-NOPERM no\r\n", HOLD_AND_CUT])
 def test_acquire_works_through_a_proxy_that_rejects_a_probe(

@@ -67,7 +67,6 @@ LIMITS: dict[str, tuple[int, Callable[[int], object]]] = {
 }
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("what", LIMITS)
 def test_an_input_is_accepted_up_to_its_limit(what: str) -> None:
     limit, use = LIMITS[what]
@@ -76,20 +75,17 @@ def test_an_input_is_accepted_up_to_its_limit(what: str) -> None:
         use(limit + 1)
 
 
-@pytest.mark.smoke
 def test_a_quorum_of_too_many_clients_is_refused() -> None:
     with pytest.raises(ConfigurationError, match="at most 1000 servers"):
         fencedlock.connect([redis.Redis()] * 1001)
 
 
-@pytest.mark.smoke
 def test_a_password_function_has_the_limit_of_a_password(server: LockServer) -> None:
     with fencedlock.connect(server.url, password=lambda: "x" * 65537) as client:
         with pytest.raises(fencedlock.BackendMisconfiguredError, match="at most 65536"):
             client.ping()
 
 
-@pytest.mark.smoke
 def test_the_text_of_a_token_has_room_for_the_longest_name() -> None:
     token = FencingToken(f"{'é' * 2048}#slot{2**31}", 2**63 - 1)
     assert FencingToken.parse(str(token)) == token
@@ -120,7 +116,6 @@ def test_the_longest_candidate_is_seen_by_others(
 # --- patterns
 
 
-@pytest.mark.smoke
 def test_the_masking_of_arguments_does_not_backtrack() -> None:
     with little_cpu_time(1.0):
         assert not _URL_WITH_SECRET.search("://" * 20_000)
@@ -138,7 +133,6 @@ def test_the_check_of_a_field_does_not_backtrack(piece: str) -> None:
             name_with("{value}", value)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("beginning", "piece", "end"),
     [
@@ -204,7 +198,6 @@ def test_an_error_quotes_only_the_start_of_a_value(mistake: str, value: str) -> 
     assert "S3cret" not in str(caught.value)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     "url",
     [
@@ -231,7 +224,6 @@ def test_an_error_quotes_only_the_start_of_a_variable(monkeypatch: pytest.Monkey
     assert len(str(caught.value)) < 600
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     "use",
     [

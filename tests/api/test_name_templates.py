@@ -136,7 +136,6 @@ def test_a_value_without_a_fixed_order_is_refused(field: str, value: object) -> 
         name_of(value)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     "decorate",
     [
@@ -199,13 +198,11 @@ def test_an_enum_member_counts_as_its_value(
     assert template(field, lambda v: None)(wrap(member)) == field.format(v=wrap(plain))
 
 
-@pytest.mark.smoke
 def test_an_enum_member_keeps_its_attributes_and_can_be_a_format_spec() -> None:
     name_of = template("{a.name}/{a.value}/{n:0{b}}/{c}", lambda a, b, c, n: None)
     assert name_of(Color.RED, Size.LARGE, Size.BOTH, 7) == "RED/red/007/('red', 3)"
 
 
-@pytest.mark.smoke
 def test_an_enum_member_and_its_string_exclude_each_other(client: fencedlock.Client) -> None:
     @exclusive("colors/{color}", busy="skip", client=client)
     def paint(color: str) -> bool:
@@ -246,14 +243,12 @@ def test_other_values_are_formatted_as_python_does(field: str, value: object) ->
     assert template(field, lambda v, width: None)(value, 9) == field.format(v=value, width=9)
 
 
-@pytest.mark.smoke
 def test_a_class_of_the_main_module_has_the_same_name_in_a_spawned_worker() -> None:
     name_of = template("{cls}", lambda cls: None)
     classes = [type("Job", (), {"__module__": module}) for module in ("__main__", "__mp_main__")]
     assert set(map(name_of, classes)) == {"<class '__main__.Job'>"}
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("decorator", ["exclusive", "limited", "requires"])
 def test_each_decorator_refuses_a_memory_address(
     client: fencedlock.Client, name: str, decorator: str

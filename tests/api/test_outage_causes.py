@@ -43,9 +43,9 @@ def in_task(client: fencedlock.Client, timeout: float = 0.1) -> None:
 @pytest.fixture(
     params=[
         pytest.param(in_thread, id="thread"),
-        pytest.param(in_task, id="task", marks=pytest.mark.slow),
-        pytest.param(partial(in_thread, timeout=3), id="patient thread", marks=pytest.mark.slow),
-        pytest.param(partial(in_task, timeout=3), id="patient task", marks=pytest.mark.slow),
+        pytest.param(in_task, id="task"),
+        pytest.param(partial(in_thread, timeout=3), id="patient thread"),
+        pytest.param(partial(in_task, timeout=3), id="patient task"),
     ]
 )
 def acquire(request: pytest.FixtureRequest) -> Any:
@@ -113,7 +113,6 @@ def test_etcd_without_a_quorum_is_named(
     assert "leader" not in error_of(running.ping, at(survivor.port, "refused"), *refused)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("login", ["", "root:sesame@"])
 def test_the_doctor_and_a_crowd_report_that_etcd_has_no_quorum(
     login: str,
@@ -141,7 +140,6 @@ def test_the_doctor_and_a_crowd_report_that_etcd_has_no_quorum(
         assert "check the address" not in output
 
 
-@pytest.mark.slow
 def test_a_failed_automatic_renewal_says_that_etcd_has_no_quorum(
     etcd: EtcdCluster, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -175,7 +173,6 @@ def test_a_frozen_etcd_is_not_said_to_lack_a_leader(
     server.thaw()
 
 
-@pytest.mark.slow
 def test_each_failed_sentinel_is_named(
     own_server: OwnServer, acquire: Call, hold: Callable[[str], fencedlock.Lock], connect: Connect
 ) -> None:
@@ -214,7 +211,6 @@ def test_each_failed_seed_of_a_cluster_is_named(
     assert "check the address" not in text
 
 
-@pytest.mark.slow
 def test_each_failed_master_of_a_cluster_is_named(
     own_server: OwnServer, acquire: Call, hold: Callable[[str], fencedlock.Lock], connect: Connect
 ) -> None:
@@ -268,7 +264,7 @@ def test_different_refusals_in_a_quorum_are_all_named(
     raised.match(at(strict.port, "lacks permissions"))
 
 
-@pytest.mark.parametrize("has_silent_host", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("has_silent_host", [True, False])
 def test_each_failed_host_of_postgresql_is_named(
     has_silent_host: bool,
     own_server: OwnServer,

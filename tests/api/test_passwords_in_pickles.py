@@ -66,7 +66,6 @@ def with_password(url: str) -> str:
     return url.replace("app@", f"app:{quote(SECRET, safe='')}@")
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("url", "password"),
     [
@@ -146,7 +145,6 @@ def test_the_receiver_uses_its_own_password(
             assert connect(login.url, password=SECRET, namespace="shop").inspect("x").locked
 
 
-@pytest.mark.smoke
 @on("redis")
 def test_a_pickle_outlives_its_client_in_the_same_process(login: Login) -> None:
     with fencedlock.connect(login.url, password=SECRET) as client:
@@ -184,7 +182,6 @@ def test_a_password_is_not_used_for_another_server_or_user(
             client.ping()
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("own", "pickled", "used"),
     [
@@ -218,7 +215,6 @@ def test_a_pickle_chooses_the_database_but_not_the_connection(
         assert parsed(config_of(client).url) == parsed(used)
 
 
-@pytest.mark.smoke
 def test_without_a_password_each_kind_of_lock_is_unpickled_and_refuses_to_work() -> None:
     packed = from_elsewhere("redis://nobody:x@127.0.0.1:1", lambda client: list(locks(client)))
     client, *things = pickle.loads(pickle.dumps(pickle.loads(packed)))

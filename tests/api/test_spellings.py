@@ -44,7 +44,6 @@ def test_a_subclass_of_str_names_the_same_lock_in_the_same_namespace(
     assert __name__.encode() not in pickle.dumps(lock)
 
 
-@pytest.mark.smoke
 @like_shop
 def test_a_subclass_of_str_gives_the_same_tokens(shop: str, connect: Connect) -> None:
     assert type(fencedlock.FencingToken(shop, 1).lock) is str
@@ -57,7 +56,6 @@ def test_a_subclass_of_str_gives_the_same_tokens(shop: str, connect: Connect) ->
     assert taken.lock == "shop#slot0"
 
 
-@pytest.mark.smoke
 @like_shop
 def test_a_subclass_of_str_names_the_same_resource_of_tests(
     shop: str, monkeypatch: pytest.MonkeyPatch
@@ -85,7 +83,6 @@ Source = Callable[[str, pytest.MonkeyPatch], object]
 every_source = pytest.mark.parametrize("source", [as_argument, in_url, in_environment])
 
 
-@pytest.mark.smoke
 @every_source
 @pytest.mark.parametrize(
     "namespace", ['"shop"', "'shop'", "\u201cshop\u201d", " shop", "shop\xa0", "\ufeffshop", " "]
@@ -98,7 +95,6 @@ def test_a_namespace_with_outer_quotes_or_blanks_is_refused(
     assert repr(namespace) in str(caught.value)
 
 
-@pytest.mark.smoke
 @every_source
 def test_an_empty_namespace_is_refused(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="empty"):
@@ -122,7 +118,6 @@ def test_a_comment_or_a_variable_is_accepted_only_as_an_argument(
         source(namespace, monkeypatch)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     "variable", ["FENCEDLOCK_NAMESPCE", "FENCED_LOCK_NAMESPACE", "fencelock_namespace"]
 )
@@ -135,21 +130,18 @@ def test_a_misspelled_namespace_variable_is_refused(
     assert in_environment("shop", monkeypatch)
 
 
-@pytest.mark.smoke
 def test_a_mistake_in_an_overridden_variable_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FENCEDLOCK_NAMESPACE", "")
     assert as_argument("shop", monkeypatch)
     assert in_url("shop", monkeypatch)
 
 
-@pytest.mark.smoke
 def test_other_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in ("FENCEDLOCK_NAMESPACE_OLD", "FENCEDLOCK_NAME", "FENCEDLOCK_SERVICE_PORT"):
         monkeypatch.setenv(variable, "x")
     assert fencedlock.connect("memory://")
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("url", ['"redis://:s3cr3t@127.0.0.1:1/0"', " 'embedded://'\n"])
 def test_a_url_in_quotes_is_refused(url: str) -> None:
     with pytest.raises(fencedlock.ConfigurationError, match="remove the quotes") as caught:
@@ -164,7 +156,6 @@ def test_a_db_option_without_a_number_is_refused(server: str, database: str) -> 
         fencedlock.connect(f"{server}?db={database}")
 
 
-@pytest.mark.slow
 def test_each_spelling_of_a_folder_selects_the_same_embedded_server(
     short_folder: Path, connect: Connect
 ) -> None:

@@ -142,7 +142,6 @@ CASES: list[Callable[[Scene], Awaitable[None]]] = [
 ]
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("cls", [Lock, FairLock, RLock])
 def test_cancellation_leaves_no_holder_or_waiter_behind(
@@ -204,7 +203,6 @@ def test_a_cancelling_context_manager_can_be_used_only_once(
     asyncio.run(main())
 
 
-@pytest.mark.smoke
 def test_cancelling_cancels_the_block_when_the_lock_is_lost(
     client: fencedlock.Client, name: str
 ) -> None:

@@ -21,8 +21,6 @@ from tests.support.programs import ROOT
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually as eventually_here
 
-pytestmark = pytest.mark.server_independent
-
 TTL_SECONDS = 1.0
 
 

@@ -150,7 +150,6 @@ def test_a_shell_and_a_cron_job_exclude_each_other(user: User, scratch: Path) ->
     assert user.run(namespaces="--net") == "busy"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("namespaces", ["", "--net"])
 def test_a_service_with_a_private_tmp_gets_no_second_server(user: User, namespaces: str) -> None:
     refusal = "ConfigurationError: can't run the embedded server in"
@@ -163,7 +162,6 @@ def test_a_service_with_a_private_tmp_gets_no_second_server(user: User, namespac
     assert user.run().startswith(refusal)
 
 
-@pytest.mark.slow
 def test_a_deleted_default_folder_gets_no_second_server(user: User) -> None:
     first_token = int(user.run())
     shutil.rmtree(user.folder)

@@ -38,7 +38,6 @@ def counts(output: str) -> tuple[int, int]:
     return int(found[1]), int(found[2])
 
 
-@pytest.mark.smoke
 def test_with_tokens_no_update_is_lost_and_the_stale_write_is_refused(backend: LockServer) -> None:
     done = demo("--url", backend.url)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -50,7 +49,6 @@ def test_with_tokens_no_update_is_lost_and_the_stale_write_is_refused(backend: L
         assert list(client.locks("demo/")) == []
 
 
-@pytest.mark.slow
 def test_the_unsafe_option_reports_lost_updates(server: RedisServer) -> None:
     done = demo("--url", server.url, "--unsafe")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -59,7 +57,6 @@ def test_the_unsafe_option_reports_lost_updates(server: RedisServer) -> None:
     assert f"{written - balance} updates were lost" in done.stdout
 
 
-@pytest.mark.slow
 def test_the_demo_succeeds_if_workers_start_late(
     server: RedisServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,7 +85,6 @@ def test_an_unreachable_server_or_invalid_url_exits_with_status_2(
     assert "unknown URL scheme" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL, signal.SIGINT])
 def test_no_worker_is_left_after_a_signal_ends_the_demo(server: RedisServer, number: int) -> None:
     if number == signal.SIGKILL and not sys.platform.startswith("linux"):
@@ -110,7 +106,6 @@ def test_no_worker_is_left_after_a_signal_ends_the_demo(server: RedisServer, num
     assert "Traceback" not in errors
 
 
-@pytest.mark.slow
 def test_a_killed_server_is_reported_without_a_traceback(own_server: NewRedis) -> None:
     server = own_server()
     command = [sys.executable, "-m", "fencedlock", "demo", "--url", server.url]

@@ -128,7 +128,6 @@ def test_doctor_warns_if_scripts_ignore_min_replicas_to_write(
     assert warns() == is_ignored
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strict_keys", ["no", "yes"])
 def test_locks_semaphores_and_doctor_work_on_kvrocks(
     strict_keys: str,

@@ -25,7 +25,6 @@ def test_each_command_prints_the_label(backend, connect, name, call):
             assert "invoice 7" in call(backend.url, *command, name)[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["Lock", pytest.param("Semaphore", marks=pytest.mark.needs(Feature.SHARED_LOCKS))]
 )
@@ -45,7 +44,7 @@ def test_a_holder_that_misses_its_renewals_is_marked(kind, backend, connect, con
     holder.kill()
 
 
-@pytest.fixture(params=["redis", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.fixture(params=["redis", "postgresql"])
 def pausing(request, own_server, connect):
     """The URL of a server whose pause outlasts the test."""
     server = own_server(any_kind_of(request.param))
@@ -73,7 +72,6 @@ def test_each_command_knows_the_pause(pausing, call):
     assert json.loads(call(pausing, "ls", "--json")[1]) == []
 
 
-@pytest.mark.slow
 def test_the_doctor_names_a_silent_replica(own_server, call):
     master = own_server(appendonly="yes", repl_diskless_sync_delay="0")
     healthy, silent = (own_server(replicaof=f"127.0.0.1 {master.port}") for _ in range(2))

@@ -110,9 +110,9 @@ def test_an_inner_run_has_the_token_of_the_outer_run(outer: str, inner: str, she
     ("server_kind", "options"),
     [
         *[(kind, "") for kind in SERVERS],
-        pytest.param("quorum", "", marks=pytest.mark.slow),
+        ("quorum", ""),
         *[
-            pytest.param(kind, options, marks=pytest.mark.slow)
+            (kind, options)
             for kind in ("etcd35", "postgresql18")
             for options in ("--permits 1", "--read", "--write")
         ],
@@ -305,7 +305,7 @@ def start_three_runs(
     ("number", "script"),
     [
         pytest.param(signal.SIGKILL, STUBBORN, id="killed"),
-        pytest.param(signal.SIGSTOP, "echo $$; exec cat", id="suspended", marks=pytest.mark.slow),
+        pytest.param(signal.SIGSTOP, "echo $$; exec cat", id="suspended"),
     ],
 )
 def test_inner_commands_are_gone_before_an_outsider_gets_the_lock_of_a_silent_run(
@@ -318,7 +318,6 @@ def test_inner_commands_are_gone_before_an_outsider_gets_the_lock_of_a_silent_ru
 
 
 @on_each_system
-@pytest.mark.slow
 def test_inner_commands_get_one_sigterm_and_then_sigkill_if_the_lock_is_lost(
     run: str, shell: Shell, client: fencedlock.Client
 ) -> None:
@@ -357,7 +356,7 @@ def test_the_embedded_server_frees_the_lock_of_a_killed_run_when_its_inner_comma
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("server_kind", "turns"),
-    [("valkey", 4), *[pytest.param(kind, 200, marks=pytest.mark.slow) for kind in SERVERS]],
+    [("valkey", 4), *[(kind, 200) for kind in SERVERS]],
 )
 def test_four_inner_runs_lose_no_update_beside_an_outside_run(
     turns: int, backend: LockServer, shell: Shell, tmp_path: Path

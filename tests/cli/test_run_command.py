@@ -58,7 +58,6 @@ def shell(server: RedisServer, tmp_path: Path) -> Iterator[Shell]:
             os.killpg(each.pid, signal.SIGKILL)
 
 
-@pytest.mark.smoke
 def test_run_passes_token_and_stdin_and_returns_the_exit_status(
     shell: Shell, client: fencedlock.Client
 ) -> None:
@@ -70,7 +69,6 @@ def test_run_passes_token_and_stdin_and_returns_the_exit_status(
     assert (run.wait(), shell(f"{RUN} -n x -- true").wait()) == (3, 75)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "status"),
     [
@@ -114,7 +112,6 @@ def test_a_candidate_retries_while_the_server_rejects_requests(
     assert run.wait() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300 + 8 * RUNS)
 def test_concurrent_runs_exclude_each_other(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "n").write_text("0")
@@ -129,10 +126,10 @@ def test_concurrent_runs_exclude_each_other(shell: Shell, tmp_path: Path) -> Non
     ("fault", "status"),
     [
         ("kill", -9),
-        *(
-            pytest.param(*each, marks=pytest.mark.slow)
-            for each in [("term", 143), ("stop", 74), ("child", 137), ("server", 74)]
-        ),
+        ("term", 143),
+        ("stop", 74),
+        ("child", 137),
+        ("server", 74),
     ],
 )
 def test_child_processes_are_gone_before_the_next_holder_acquires(
@@ -155,7 +152,6 @@ def test_child_processes_are_gone_before_the_next_holder_acquires(
     assert run.wait() == status
 
 
-@pytest.mark.slow
 def test_a_command_that_ignores_sigterm_is_killed_when_the_lock_is_lost(
     shell: Shell, client: fencedlock.Client
 ) -> None:
@@ -167,7 +163,6 @@ def test_a_command_that_ignores_sigterm_is_killed_when_the_lock_is_lost(
     assert not psutil.pid_exists(pid)
 
 
-@pytest.mark.slow
 def test_the_other_locks_are_released_if_one_is_lost(
     shell: Shell, client: fencedlock.Client
 ) -> None:
@@ -179,7 +174,6 @@ def test_the_other_locks_are_released_if_one_is_lost(
     assert not client.inspect("y").locked
 
 
-@pytest.mark.slow
 def test_sigterm_is_forwarded_to_the_command_but_not_its_children(shell: Shell) -> None:
     script = 'sleep 600 & trap "sleep 0.2; kill -USR2 $!; wait $!; exit \\$?" TERM; echo; wait'
     run = shell(f"exec {RUN} x -- sh -c '{script}'")
@@ -337,7 +331,6 @@ def test_fencedlock_held_from_a_finished_run_is_ignored(shell: Shell) -> None:
     assert shell(f"{held} {RUN} x -- true").wait() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
@@ -364,7 +357,6 @@ def test_the_command_has_its_grace_period_however_the_lock_is_lost(
     assert cause in said
 
 
-@pytest.mark.slow
 class TestPostgreSQL:
     @pytest.fixture
     def server(self, server_of: ServerOf) -> Any:
@@ -377,7 +369,6 @@ class TestPostgreSQL:
     ) -> None:
         test_run_passes_token_and_stdin_and_returns_the_exit_status(shell, client)
 
-    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("words", "status"),
         [
@@ -442,7 +433,6 @@ def test_the_default_label_has_no_arguments(option, label, shell, client):
     assert "S3cret" not in repr(info)
 
 
-@pytest.mark.slow
 def test_at_least_says_if_its_release_was_not_confirmed(shell, server):
     run = shell(f"{RUN} x --at-least 1h -n -- kill -STOP {server.process.pid} 2>&1")
     assert "another host may run the command before --at-least" in run.stdout.read()

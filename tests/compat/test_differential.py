@@ -39,7 +39,6 @@ class ForgetsItsTokenFirst(redis_py.AsyncLock):
 
 
 @pytest.mark.parametrize("cls", [RestartsItsTimeout, ForgetsItsTokenFirst])
-@pytest.mark.slow
 def test_a_planted_difference_is_found(cls: type, own_server: NewRedis) -> None:
     server = own_server()
     bench = Bench(cls, server)

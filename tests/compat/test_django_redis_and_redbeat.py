@@ -47,7 +47,6 @@ assert threading.active_count() == 1
 """
 
 
-@pytest.mark.slow
 def test_django_cache_locks_interoperate_with_django_redis(own_server: NewRedis) -> None:
     urls = [own_server().url for _ in range(2)]
     subprocess.run([sys.executable, "-c", DJANGO, *urls], check=True)
@@ -67,7 +66,6 @@ app.conf.update(
 BEAT_TIMEOUT_MS = 5000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lock", ["original", "Lock"])
 def test_the_standby_of_redbeat_takes_over_from_a_frozen_leader(
     lock: str, own_server: NewRedis, tmp_path: Path

@@ -294,7 +294,6 @@ def test_only_the_token_key_remains_after_release(
         assert admin.ttl(TOKEN_KEY) > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["cluster", "sentinel"])
 def test_tokens_increase_on_clusters_and_sentinel(
     topology: str, locks: Locks, own_server: Any

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from tests.support.any_server import contract_kinds_and, for_release
+from tests.support.any_server import contract_kinds_and
 from tests.support.postgresql_servers import POSTGRESQL_KINDS
 from tests.support.servers import REDIS_KINDS, SERVER_KINDS, TOPOLOGIES
 
@@ -18,7 +18,9 @@ ALL_SERVER_KINDS = [
 SHARED_LOCK_SERVER_KINDS = [
     *("valkey", "sentinel", "cluster/valkey", "etcd35", "memory"),
     *("postgresql18", "pgbouncer/postgresql"),
-    *for_release("redis6", "etcd", "postgresql"),
+    "redis6",
+    "etcd",
+    "postgresql",
 ]
 """The kinds of lock server on which Semaphore and RWLock are tested."""
 

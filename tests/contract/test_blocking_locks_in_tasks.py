@@ -13,8 +13,6 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.server_independent
-
 
 async def in_task(action: Callable[[], Any]) -> Any:
     """Call the action in a new task, and return its result."""
@@ -73,7 +71,6 @@ def test_another_task_cannot_acquire_wait_for_or_release_a_held_lock(
     assert other.ask("acquire", name) is True
 
 
-@pytest.mark.smoke
 def test_the_advice_for_a_deadlock_depends_on_the_holder(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -94,7 +91,6 @@ def test_the_advice_for_a_deadlock_depends_on_the_holder(
         run(wait("release the lock before you run the event loop"))
 
 
-@pytest.mark.smoke
 def test_a_thread_and_its_task_are_different_owners(client: fencedlock.Client, name: str) -> None:
     lock = fencedlock.RLock(name, client=client)
 
@@ -115,7 +111,6 @@ def test_a_thread_and_its_task_are_different_owners(client: fencedlock.Client, n
         run(main())
 
 
-@pytest.mark.smoke
 def test_another_thread_waits_for_a_lock_held_by_a_task(
     client: fencedlock.Client, name: str
 ) -> None:

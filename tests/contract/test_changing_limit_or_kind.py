@@ -70,7 +70,6 @@ def test_a_waiter_with_limit_zero_blocks_nobody_and_resumes_on_release(
     assert waiting.result(60)
 
 
-@pytest.mark.smoke
 def test_a_waiter_keeps_its_place_when_its_limit_changes(actor: NewActor, name: str) -> None:
     holder, first, second = actor(), actor(), actor()
     held, ours = holder.make("Semaphore", name, 3).permit(3), first.make("Semaphore", name, 2)
@@ -141,7 +140,6 @@ def test_a_waiter_with_a_smaller_limit_is_overtaken_during_a_long_hold(
     assert not waiting.done()
 
 
-@pytest.mark.smoke
 def test_a_waiter_acquires_after_the_limit_rises_in_steps(actor: NewActor, name: str) -> None:
     waiter, other = actor(), actor()
     semaphore, claims = waiter.make("Semaphore", name, 0), waiter.client._state.claims

@@ -9,8 +9,6 @@ import fencedlock
 from tests.contract.contract_helpers import ALL_SERVER_KINDS
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.server_independent
-
 
 def test_wait_and_notify_work_with_a_lock(client: fencedlock.Client, name: str) -> None:
     condition, heard = threading.Condition(cast("Any", fencedlock.Lock(name, client=client))), []
@@ -28,7 +26,6 @@ def test_wait_and_notify_work_with_a_lock(client: fencedlock.Client, name: str) 
     assert heard == [True]
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("server_kind", ALL_SERVER_KINDS)
 def test_wait_restores_the_rlock_depth_with_a_greater_token(
     client: fencedlock.Client, name: str

@@ -55,7 +55,7 @@ def _list_only_leaked_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("cls", "suite"),
     [
-        pytest.param("FairLock", "RLockTests", marks=pytest.mark.smoke),
+        ("FairLock", "RLockTests"),
         pytest.param("Semaphore", "SemaphoreTests", marks=needs_shared_locks),
         pytest.param("BoundedSemaphore", "BoundedSemaphoreTests", marks=needs_shared_locks),
         ("Lock", "LockTests"),

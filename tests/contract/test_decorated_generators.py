@@ -19,8 +19,6 @@ from fencedlock.testing import lose
 from tests.support.logs import messages_except_pauses
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.server_independent
-
 Decorator = Callable[..., Callable[[Any], Any]]
 Steps = Generator[Any, Any, Any]
 needs_shared_locks = pytest.mark.needs(Feature.SHARED_LOCKS)
@@ -84,7 +82,6 @@ def test_a_generator_holds_from_its_first_item_to_the_end_of_its_cleanup(
     assert cleanups == [(token, True)]
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     "ending", ["exhausted", "closed", "cancelled", "dropped", "cycle", "end of loop"]
 )
@@ -171,7 +168,6 @@ def test_a_lost_lease_ends_the_generator_at_its_next_item(
     assert is_free(client, name)
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_the_consumer_does_not_share_the_hold(alone: Decorator, name: str) -> None:
     """Between two steps, a thread of a pool serves other requests."""
@@ -189,7 +185,6 @@ def test_the_consumer_does_not_share_the_hold(alone: Decorator, name: str) -> No
             assert_held(name)
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_the_consuming_task_does_not_share_the_hold(alone: Decorator) -> None:
     @alone(busy="skip")
@@ -221,7 +216,6 @@ def test_calls_inside_a_generator_reuse_its_hold_in_any_thread(
     assert is_free(client, name)
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_calls_inside_an_async_generator_reuse_its_hold_in_any_task(
     alone: Decorator, name: str
@@ -244,7 +238,6 @@ def test_calls_inside_an_async_generator_reuse_its_hold_in_any_task(
     assert len(asyncio.run(main())) == 1
 
 
-@pytest.mark.smoke
 def test_a_generator_reenters_its_own_lock_and_those_of_its_consumer(
     client: Client, name: str
 ) -> None:
@@ -271,7 +264,6 @@ def test_a_generator_reenters_its_own_lock_and_those_of_its_consumer(
     assert is_free(client, name)
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_a_generator_cannot_outlive_a_hold_shared_with_its_consumer(
     alone: Decorator, client: Client, name: str
@@ -309,7 +301,6 @@ def test_interleaved_generators_get_the_tokens_of_their_own_permits(
     assert first[0] != first[1]
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_values_and_errors_pass_through(alone: Decorator, client: Client, name: str) -> None:
     class Echo:
@@ -343,7 +334,6 @@ def test_values_and_errors_pass_through(alone: Decorator, client: Client, name: 
         asyncio.run(main())
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_at_least_applies_to_a_generator(client: Client, name: str) -> None:
     @exclusive(name, client=client, busy="skip", at_least=600)
@@ -353,7 +343,6 @@ def test_at_least_applies_to_a_generator(client: Client, name: str) -> None:
     assert [list(numbers()), list(numbers())] == [[1], []]
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_an_async_generator_that_is_dropped_after_its_loop_frees_the_lock(
     alone: Decorator, client: Client, name: str
@@ -374,7 +363,6 @@ def test_an_async_generator_that_is_dropped_after_its_loop_frees_the_lock(
     eventually(lambda: is_free(client, name))
 
 
-@pytest.mark.smoke
 @on_one_server
 def test_another_greenlet_does_not_share_the_hold_during_a_step(alone: Decorator) -> None:
     greenlet = pytest.importorskip("greenlet").greenlet
@@ -388,7 +376,6 @@ def test_another_greenlet_does_not_share_the_hold_during_a_step(alone: Decorator
     assert list(results()) == [None, "ran"]
 
 
-@pytest.mark.smoke
 @on_one_server
 @pytest.mark.parametrize("then", ["next", "close"])
 def test_an_item_that_was_produced_after_a_loss_is_delivered_before_the_error(

@@ -133,7 +133,6 @@ def test_all_doors_agree_for_each_caller(kind, style, api, ways, client, name):
     asyncio.run(main())
 
 
-@pytest.mark.smoke
 def test_the_doors_of_a_term_agree(ways, client, name):
     async def main():
         async with await tasks.Election(name, client=client).campaign() as term:
@@ -142,7 +141,6 @@ def test_the_doors_of_a_term_agree(ways, client, name):
     asyncio.run(main())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("inherits", ["0", "1"])
 def test_the_table_holds_whether_or_not_threads_inherit_their_context(inherits):
     words = f"-X thread_inherit_context={inherits} -m pytest -q -k doors_agree {__file__}"
@@ -187,7 +185,6 @@ def test_work_is_stale_in_the_thread_that_has_acquired_the_successor(kind, clien
     assert answers == expected(answers, kind, "stale", None)
 
 
-@pytest.mark.smoke
 def test_work_is_stale_after_it_has_released_the_hold_that_it_was_handed(client, name):
     lock = fencedlock.Lock(name, client=client)
     with ThreadPoolExecutor(1) as pool:
@@ -199,7 +196,6 @@ def test_work_is_stale_after_it_has_released_the_hold_that_it_was_handed(client,
     assert answers == expected(answers, "Lock", "stale", None)
 
 
-@pytest.mark.smoke
 def test_work_stays_stale_after_its_own_hold_has_ended_out_of_order(client, name):
     lock = fencedlock.Lock(name, client=client)
     other = fencedlock.Lock(f"{name}/other", client=client)
@@ -212,7 +208,6 @@ def test_work_stays_stale_after_its_own_hold_has_ended_out_of_order(client, name
     assert answers == expected(answers, "Lock", "stale", None)
 
 
-@pytest.mark.smoke
 def test_work_that_starts_after_the_wait_of_a_condition_can_be_handed_the_lock(client, name):
     lock = fencedlock.Lock(name, client=client)
     condition = threading.Condition(lock)
@@ -233,7 +228,6 @@ def test_two_threads_can_hand_a_lock_back_and_forth(client, name):
             lock.release()
 
 
-@pytest.mark.smoke
 def test_covered_code_learns_of_a_loss_but_can_not_release(client, name):
     lock = fencedlock.RLock(name, client=client, raise_on_release_error=False)
     with lock, ThreadPoolExecutor(1) as pool:
@@ -245,7 +239,6 @@ def test_covered_code_learns_of_a_loss_but_can_not_release(client, name):
             pool.submit(covered.run, lock.ensure_held).result()
 
 
-@pytest.mark.smoke
 def test_a_task_that_is_older_than_its_threads_hold_is_told_what_to_do(client, name):
     """This is what anyio's pytest plugin does if a module has an async fixture."""
     lock = fencedlock.RLock(name, client=client)
@@ -255,7 +248,6 @@ def test_a_task_that_is_older_than_its_threads_hold_is_told_what_to_do(client, n
             runner.run(here(lambda: lock.token))
 
 
-@pytest.mark.smoke
 def test_assert_held_takes_a_primitive_for_its_name_and_refuses_other_objects(client, name):
     semaphore = fencedlock.Semaphore(name, 2, client=client)
     with semaphore.permit() as permit:

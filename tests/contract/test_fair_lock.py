@@ -43,7 +43,6 @@ def test_fifty_waiters_in_five_processes_are_served_in_the_order_of_the_queue(
     assert [owner for _, owner in sorted(served)] == queue
 
 
-@pytest.mark.smoke
 def test_waiters_are_served_in_order(
     kind: str, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
@@ -56,7 +55,6 @@ def test_waiters_are_served_in_order(
         each.ask("release", name)
 
 
-@pytest.mark.smoke
 def test_a_killed_waiter_delays_nobody(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
@@ -84,7 +82,6 @@ def test_a_killed_holder_delays_by_its_remaining_lease(
     assert next_one.ask("abandoned", name) is True
 
 
-@pytest.mark.smoke
 def test_a_killed_holder_delays_by_its_own_ttl_not_the_waiters_ttl(
     backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str
 ) -> None:
@@ -153,7 +150,6 @@ def test_an_expired_waiter_does_not_affect_waiters_with_a_longer_ttl(
     assert last.answer() is True
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("cls", ["RLock", "FairLock"])
 def test_a_waiter_acquires_after_the_server_loses_its_data(
     cls: str, backend: LockServer, client: fencedlock.Client, contender: NewContender, name: str

@@ -12,7 +12,6 @@ from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
 
-@pytest.mark.smoke
 def test_nested_acquire_and_renew_do_not_change_the_token(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -78,7 +77,6 @@ def test_tokens_increase_after_force_release(
     assert caught.value.token == before
 
 
-@pytest.mark.smoke
 def test_tokens_increase_after_the_server_loses_its_data(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -99,7 +97,6 @@ def test_tokens_increase_after_the_server_loses_its_data(
         lock.release()
 
 
-@pytest.mark.smoke
 def test_large_tokens_are_written_as_whole_numbers(client: fencedlock.Client, name: str) -> None:
     with fencedlock.RLock(name, client=client) as token:
         info = client.inspect(name)
@@ -109,7 +106,6 @@ def test_large_tokens_are_written_as_whole_numbers(client: fencedlock.Client, na
 
 
 class TestRaiseFloor:
-    @pytest.mark.smoke
     def test_the_next_token_is_greater_for_all_clients(
         self, client: fencedlock.Client, connect: Any, backend: LockServer, name: str
     ) -> None:
@@ -170,7 +166,6 @@ class TestRaiseFloor:
         with lock as later:
             assert int(later) > int(token) + 5
 
-    @pytest.mark.smoke
     @pytest.mark.parametrize("wrong", [2**52 + 1, -1, True, 1.5, "12"], ids=repr)
     def test_an_invalid_or_too_large_floor_is_rejected(
         self, client: fencedlock.Client, wrong: Any, name: str

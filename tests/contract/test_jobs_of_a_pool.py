@@ -9,8 +9,6 @@ import pytest
 import fencedlock
 from tests.support.waiting import is_free
 
-pytestmark = pytest.mark.server_independent
-
 
 @pytest.fixture(params=["concurrent.futures", "twisted"])
 def run(request):

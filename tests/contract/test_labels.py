@@ -58,7 +58,6 @@ def test_a_task_has_a_label(client, observer, name):
     assert asyncio.run(work()) == ["a task"]
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("label", "stored"),
     [
@@ -79,7 +78,6 @@ def test_any_label_stays_text(label, stored, backend, client, observer, name, ca
     assert all(map(str.isprintable, capsys.readouterr().out.split("\n")))
 
 
-@pytest.mark.smoke
 def test_a_timeout_names_the_label(client, observer, name):
     def error_of_timeout():
         with (
@@ -93,7 +91,6 @@ def test_a_timeout_names_the_label(client, observer, name):
         assert "label 'invoice 7'" in eventually(error_of_timeout)
 
 
-@pytest.mark.slow
 def test_the_warning_after_a_long_wait_has_both_labels(client, observer, name, queued, caplog):
     lock = fencedlock.Lock(name, client=client, label="the waiter")
     with fencedlock.Lock(name, client=observer, label="the holder"):
@@ -104,7 +101,6 @@ def test_the_warning_after_a_long_wait_has_both_labels(client, observer, name, q
     lock.release()
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("template", "label"),
     [(None, "ship"), ("order {order} of {user[id]}", "order 7 of 3"), ("{user[x]}", "{user[x]}")],
@@ -132,7 +128,6 @@ def test_a_management_command_is_labelled_with_its_name(client, observer, name):
     assert Command().handle() == "test_labels"
 
 
-@pytest.mark.smoke
 def test_a_label_with_an_unknown_parameter_is_refused_before_any_call():
     with pytest.raises(fencedlock.ConfigurationError, match="can't fill in the label"):
         fencedlock.exclusive("x", label="{typo}")(lambda order: order)

@@ -9,10 +9,9 @@ import fencedlock
 from fencedlock import Client
 from fencedlock._core.capabilities import Feature
 
-pytestmark = [pytest.mark.server_independent, pytest.mark.needs(Feature.SHARED_LOCKS)]
+pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 
-@pytest.mark.smoke
 def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:
     @fencedlock.limited(name, 1, client=client, timeout=0)
     def call(depth: int) -> Any:
@@ -27,7 +26,6 @@ def test_nested_limited_calls_share_a_permit(client: Client, name: str) -> None:
     assert call(3) < asyncio.run(await_call(2))
 
 
-@pytest.mark.smoke
 def test_limited_does_not_reuse_an_explicitly_acquired_permit(client: Client, name: str) -> None:
     with fencedlock.Semaphore(name, client=client).permit():
         assert fencedlock.limited(name, 1, client=client, busy="skip")(lambda: True)() is None

@@ -94,7 +94,6 @@ def test_the_leases_of_many_clients_are_read_concurrently(
     assert not [path for path in one_by_one if path.endswith("TimeToLive")]
 
 
-@pytest.mark.smoke
 def test_a_foreign_key_on_one_server_of_a_quorum_hides_no_lock(own_server, connect):
     servers = [own_server() for _ in range(3)]
     client = connect(url_of(servers), namespace="shop", ttl=60)
@@ -107,7 +106,6 @@ def test_a_foreign_key_on_one_server_of_a_quorum_hides_no_lock(own_server, conne
         assert [info.name for info in client.locks()] == ["x"]
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("family", ["etcd"])
 def test_a_full_etcd_still_shows_its_locks(family, server_of, connect, name, monkeypatch):
     client = connect(server_of(family).url, ttl=600)

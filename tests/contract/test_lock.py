@@ -14,8 +14,6 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.server_independent
-
 
 def test_another_thread_may_release(client: fencedlock.Client, other: Contender, name: str) -> None:
     lock = fencedlock.Lock(name, client=client)
@@ -30,7 +28,6 @@ def test_another_thread_may_release(client: fencedlock.Client, other: Contender,
         lock.release()
 
 
-@pytest.mark.smoke
 def test_two_lock_objects_exclude_each_other_in_one_thread(
     client: fencedlock.Client, name: str
 ) -> None:

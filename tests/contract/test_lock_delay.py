@@ -37,7 +37,6 @@ def test_lock_delay_applies_after_a_crash_but_not_after_a_release(
     lock.release()
 
 
-@pytest.mark.smoke
 def test_lock_delay_applies_after_max_hold_expires(client: fencedlock.Client, name: str) -> None:
     limited = fencedlock.Lock(name, max_hold=TTL_SECONDS, client=client)
     with fencedlock.RLock(f"{name}/longer", client=client):
@@ -50,7 +49,6 @@ def test_lock_delay_applies_after_max_hold_expires(client: fencedlock.Client, na
         limited.release()
 
 
-@pytest.mark.smoke
 def test_lock_delay_does_not_extend_the_holders_deadline(
     new_server: NewServer, connect: Connect
 ) -> None:

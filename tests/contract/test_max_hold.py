@@ -51,8 +51,6 @@ class TestMaxHoldDoesNotEndEarly:
             eventually(lambda: failed_at)
             wait_until_the_lease_reaches(begun + 7, lock._handle.own_hold())
 
-    @pytest.mark.smoke
-    @pytest.mark.server_independent
     def test_after_a_failed_request_for_a_longer_lease(
         self, client: fencedlock.Client, name: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -127,7 +125,6 @@ class TestMaxHold:
                     time.sleep(0.01)
             lock.ensure_held()
 
-    @pytest.mark.server_independent
     def test_a_loss_is_detected_after_a_renewal_beyond_the_limit(
         self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
     ) -> None:
@@ -140,7 +137,6 @@ class TestMaxHold:
         with pytest.raises(fencedlock.LockLostError):
             lock.release()
 
-    @pytest.mark.smoke
     def test_the_time_limit_also_applies_after_a_hand_off(
         self, client: fencedlock.Client, connect: Connect, backend: LockServer, name: str
     ) -> None:
@@ -179,7 +175,6 @@ class TestMaxHold:
         with pytest.raises(fencedlock.ConfigurationError, match="max_hold must be a number"):
             fencedlock.RLock(name, ttl=1, max_hold=wrong, client=client)
 
-    @pytest.mark.smoke
     def test_a_max_hold_below_an_explicit_ttl_is_rejected(self) -> None:
         with pytest.raises(fencedlock.ConfigurationError, match="leave out ttl"):
             fencedlock.RLock("x", ttl=20, max_hold=10)

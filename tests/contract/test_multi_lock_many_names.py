@@ -69,7 +69,7 @@ def use(request: pytest.FixtureRequest, client: Client) -> Use:
         200,
         1_000,
         # This takes a minute on etcd, where each of the 20,000 requests waits for the disk.
-        pytest.param(10_000, marks=pytest.mark.slow),
+        10_000,
     ],
 )
 def test_a_multilock_acquires_and_releases_many_locks(

@@ -31,7 +31,6 @@ def test_a_longer_namespace_has_locks_of_its_own(
     assert_independent(*[connect(backend.url, namespace=outer + end) for end in ("", suffix)])
 
 
-@pytest.mark.smoke
 @pytest.mark.on_each_server("suffix")
 @pytest.mark.parametrize("suffix", ["/locks", "/locks/eu", "/locks/eu/queue", "/eu/locks"])
 def test_only_etcd_refuses_a_namespace_among_the_keys_of_a_lock(
@@ -44,7 +43,6 @@ def test_only_etcd_refuses_a_namespace_among_the_keys_of_a_lock(
         assert_independent(*[connect(backend.url, namespace=outer + end) for end in ("", suffix)])
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("namespace", ["locks", "/locks", "locks/shop", "/locks/shop"])
 def test_a_namespace_on_etcd_may_begin_with_locks(
     etcd_server: EtcdServer, connect: Connect, name: str, namespace: str

@@ -15,10 +15,7 @@ import fencedlock.asyncio
 from fencedlock.fencing.memory import MonotonicFence
 from tests.support.waiting import eventually, is_free
 
-pytestmark = pytest.mark.server_independent
 
-
-@pytest.mark.smoke
 def test_another_context_in_the_same_thread_does_not_own_the_lock(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -44,7 +41,6 @@ def test_another_context_in_the_same_thread_does_not_own_the_lock(
         assert (lock.depth, other.run(lock.owned)) == (1, False)
 
 
-@pytest.mark.smoke
 def test_copies_of_the_holders_context_reenter_one_at_a_time(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -62,7 +58,6 @@ def test_copies_of_the_holders_context_reenter_one_at_a_time(
         assert not one.run(lock.acquire, False)
 
 
-@pytest.mark.smoke
 def test_a_runner_created_before_acquire_needs_the_threads_context(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -83,7 +78,6 @@ def test_released_locks_do_not_leak_context_variables(client: fencedlock.Client,
     assert len(contextvars.copy_context()) < before + 5
 
 
-@pytest.mark.smoke
 def test_a_fence_guard_excludes_other_contexts_of_the_thread() -> None:
     fence, token = MonotonicFence(), fencedlock.FencingToken("x", 1)
     other = contextvars.copy_context()
@@ -91,7 +85,6 @@ def test_a_fence_guard_excludes_other_contexts_of_the_thread() -> None:
         other.run(fence.guard(token).__enter__)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("is_group", [False, True])
 def test_a_with_block_exited_in_another_thread_raises_and_releases(
     is_group: bool, client: fencedlock.Client, name: str
@@ -150,7 +143,6 @@ def test_concurrent_fastapi_requests_exclude_each_other(
     eventually(lambda: is_free(client, name))
 
 
-@pytest.mark.smoke
 def test_passing_acquire_directly_to_asyncio_run_is_rejected(
     client: fencedlock.Client, name: str
 ) -> None:
@@ -167,7 +159,6 @@ def test_passing_acquire_directly_to_asyncio_run_is_rejected(
     assert is_free(client, name)
 
 
-@pytest.mark.smoke
 def test_a_task_that_ends_without_releasing_is_logged_immediately(
     client: fencedlock.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -206,7 +197,6 @@ def test_a_tasks_lock_is_freed_after_its_loop_or_thread_ends(
     client.close()  # before the lock is garbage, because collecting an unreleased lock warns
 
 
-@pytest.mark.smoke
 def test_the_client_does_not_leak_idle_event_loops(client: fencedlock.Client, name: str) -> None:
     async def visit() -> None:
         async with fencedlock.asyncio.FairLock(name, client=client):

@@ -21,7 +21,6 @@ def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.mark.smoke
 def test_readers_enter_together_up_to_the_next_writer(
     client: Client, name: str, queued: Queue
 ) -> None:
@@ -41,7 +40,6 @@ def test_readers_enter_together_up_to_the_next_writer(
     assert writer < one == two < last_writer < last
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("side", ["read", "write"])
 def test_each_side_is_locked_only_while_it_is_held(side, client, connect, backend, name):
     other = connect(backend.url)
@@ -57,7 +55,6 @@ def test_each_side_is_locked_only_while_it_is_held(side, client, connect, backen
             assert asyncio.run(ask_as_task(fencedlock.asyncio.RWLock(name, client=each))) == held
 
 
-@pytest.mark.smoke
 def test_downgrade_goes_ahead_of_a_waiting_writer(client: Client, name: str, queued: Queue) -> None:
     rw = fencedlock.RWLock(name, client=client)
     with rw.write as token:
@@ -68,7 +65,6 @@ def test_downgrade_goes_ahead_of_a_waiting_writer(client: Client, name: str, que
     assert is_free(client, name)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("server_kind", ["memory"])
 def test_a_nested_writer_cannot_downgrade(client: Client, name: str) -> None:
     rw = fencedlock.RWLock(name, client=client)

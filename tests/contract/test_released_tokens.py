@@ -102,7 +102,6 @@ def test_the_token_of_overlapping_readers_is_valid_until_the_last_has_left(clien
     assert (was_valid, commits(token)) == (True, False)
 
 
-@pytest.mark.server_independent
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system can't fork")
 def test_a_forked_child_does_not_make_the_token_of_its_parent_stale(client, name):
     """A task's hold survives in the child, which can therefore release its copy."""
@@ -132,7 +131,6 @@ def test_a_forked_child_does_not_make_the_token_of_its_parent_stale(client, name
     assert not commits(token)
 
 
-@pytest.mark.server_independent
 def test_a_token_is_still_a_plain_value_that_keeps_no_client_alive(backend, name):
     with fencedlock.connect(backend.url) as client, fencedlock.Lock(name, client=client) as token:
         state = weakref.ref(client._state)

@@ -13,11 +13,8 @@ import fencedlock
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
-pytestmark = pytest.mark.server_independent
-
 
 class TestRequires:
-    @pytest.mark.smoke
     def test_a_call_without_the_lock_raises_not_owned_error(
         self, client: fencedlock.Client, name: str
     ) -> None:
@@ -50,7 +47,6 @@ class TestRequires:
         with fencedlock.Lock(f"{name}/42/2", client=client):
             assert change(order, part=2) == 3
 
-    @pytest.mark.smoke
     def test_requires_checks_coroutine_functions(
         self, client: fencedlock.Client, name: str
     ) -> None:
@@ -66,7 +62,6 @@ class TestRequires:
 
         assert asyncio.run(main()) == "changed"
 
-    @pytest.mark.smoke
     def test_assert_held_raises_for_a_lost_lock(self, client: fencedlock.Client, name: str) -> None:
         lock = fencedlock.RLock(name, client=client)
         with pytest.raises(fencedlock.LockLostError), lock:

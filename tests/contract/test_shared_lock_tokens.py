@@ -16,7 +16,6 @@ from tests.support.generated_inputs import examples
 pytestmark = pytest.mark.needs(Feature.SHARED_LOCKS)
 
 
-@pytest.mark.smoke
 def test_a_fence_accepts_concurrent_permits_and_refuses_a_lost_one(
     actor: NewActor, name: str
 ) -> None:
@@ -34,7 +33,6 @@ def test_a_fence_accepts_concurrent_permits_and_refuses_a_lost_one(
     holder.client.close()
 
 
-@pytest.mark.smoke
 def test_a_permit_with_several_slots_has_no_single_token(client: Client, name: str) -> None:
     permit, fence = fencedlock.Semaphore(name, 2, client=client).permit(2), MonotonicFence()
     with pytest.raises(LockLostError), permit.within(60) as bound:
@@ -60,7 +58,6 @@ def test_only_the_slots_of_a_lost_hold_are_abandoned(client: Client, name: str) 
         assert not repaired.abandoned
 
 
-@pytest.mark.smoke
 def test_every_reader_is_told_of_a_loss_after_a_fence_has_accepted_their_token(
     actor: NewActor, name: str
 ) -> None:
@@ -129,7 +126,6 @@ def test_tokens_of_random_readers_and_writers_match_the_model(actor: NewActor, n
         each.client.close()
 
 
-@pytest.mark.smoke
 def test_the_issued_token_of_a_semaphore_is_that_of_its_latest_holder(client, name):
     semaphore = fencedlock.Semaphore(name, 2, client=client)
     with semaphore.permit(), semaphore.permit() as latest:

@@ -105,7 +105,7 @@ def outage(request: pytest.FixtureRequest, recipe: Recipe) -> Iterator[Outage]:
         outage.end()
 
 
-@pytest.mark.parametrize("was_used", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("was_used", [True, False])
 def test_get_or_fill_works_during_an_outage_and_locks_again_afterwards(
     recipe: Recipe, outage: Outage, was_used: bool
 ) -> None:
@@ -120,7 +120,6 @@ def test_get_or_fill_works_during_an_outage_and_locks_again_afterwards(
     eventually(lambda: not list(recipe.client.locks()), timeout=20)  # sooner than a lease expires
 
 
-@pytest.mark.slow
 def test_an_outage_unblocks_waiters_in_the_queue_and_the_backlog(
     recipe: Recipe, outage: Outage, connect: Connect
 ) -> None:
@@ -133,7 +132,6 @@ def test_an_outage_unblocks_waiters_in_the_queue_and_the_backlog(
     assert recipe.returned_at - outage.began_at < SOON_SECONDS
 
 
-@pytest.mark.slow
 def test_a_fill_keeps_its_result_if_the_release_fails(recipe: Recipe, outage: Outage) -> None:
     eventually(lambda: reaches(recipe.client))
     recipe.get(["x"], outage.begin)

@@ -189,7 +189,7 @@ def move(old_url: str, new_url: str, shop: Shop) -> None:
     assert all(counts[name] >= 1 + WRITERS for name in shop.names)
 
 
-@pytest.mark.parametrize("orders", [10, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("orders", [10, 1000])
 @pytest.mark.parametrize("direction", ["redis-etcd", "etcd-postgresql", "postgresql-redis"])
 def test_a_move_loses_no_update_and_rejects_paused_old_holders(
     direction: str, orders: int, server_of: ServerOf, database: str, name: str
@@ -247,7 +247,6 @@ def test_the_statement_retires_a_table_on_sqlite() -> None:
             fence.check(db, CLOCK_TOKEN)
 
 
-@pytest.mark.slow
 def test_the_statement_retires_a_table_on_mariadb(
     database_server: Callable[[str], DatabaseServer],
 ) -> None:
@@ -261,9 +260,7 @@ def test_the_statement_retires_a_table_on_mariadb(
             fence.check(db, CLOCK_TOKEN)
 
 
-@pytest.mark.parametrize(
-    "kind", ["sqlite", "postgresql", pytest.param("mysql", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mysql"])
 def test_django_commands_work_after_the_move_and_old_workers_are_refused(
     kind: str, database_server: Callable[[str], DatabaseServer], tmp_path: Path
 ) -> None:
@@ -337,7 +334,6 @@ def test_a_holder_that_was_locked_out_cannot_commit_or_reconnect(
         admin.execute("DROP ROLE old_workers")
 
 
-@pytest.mark.slow
 def test_mongodb_accepts_low_tokens_after_the_stored_tokens_are_removed(
     database_server: Callable[[str], DatabaseServer], name: str
 ) -> None:

@@ -10,10 +10,7 @@ from tests.docs.pages import DOCS, named_block
 from tests.support.programs import ROOT
 from tests.support.servers import has_redis_server
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here"),
-]
+pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
 
 
 def run_block(page: str, name: str, status: int = 0) -> str:

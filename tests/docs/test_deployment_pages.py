@@ -32,7 +32,6 @@ PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
 TERMINATED = 128 + signal.SIGTERM
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(not PAGES.exists(), reason="the documentation is not here"),
     pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM"),
 ]

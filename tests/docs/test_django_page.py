@@ -201,7 +201,6 @@ def test_the_guide_runs_with_django_fence_and_another_lock_server(
     assert_the_guide_runs(changes, tmp_path, own_server(), variables)
 
 
-@pytest.mark.slow
 def test_locks_of_the_django_redis_cache_class_have_fencing_tokens(
     own_server: Callable[..., LockServer],
 ) -> None:

@@ -11,7 +11,6 @@ from tests.support.etcd_servers import EtcdServer
 pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here")
 
 
-@pytest.mark.slow
 def test_the_fenced_transaction_writes(etcd_server: EtcdServer) -> None:
     code = named_block(DOCS / "fencing" / "other-stores.rst", "etcd3-transaction")
     example: dict[str, Any] = {}
@@ -23,7 +22,6 @@ def test_the_fenced_transaction_writes(etcd_server: EtcdServer) -> None:
         assert etcd.get("config/version")[0] == b"8"
 
 
-@pytest.mark.slow
 def test_a_worker_with_both_locks_runs_only_if_the_old_lock_is_free(
     etcd_server: EtcdServer, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -19,7 +19,6 @@ from tests.support.postgresql_servers import any_postgresql
 EXAMPLES = DOCS / "examples"
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here"),
     pytest.mark.skipif(sys.platform == "win32", reason="embedded:// does not work on Windows"),
 ]

@@ -15,7 +15,6 @@ from tests.docs.pages import DOCS, TIMEOUT_SECONDS, named_block
 from tests.support.servers import SentinelServer, SentinelService, system_program, wait_for
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(not DOCS.exists(), reason="the documentation is not here"),
     pytest.mark.skipif(not system_program("redis-cli"), reason="the system has no redis-cli"),
 ]

@@ -73,7 +73,6 @@ run_example()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("block", MODELS)
 def test_the_example_checks_the_token_in_the_transaction_of_the_orm(
     block: str, own_server: Callable[..., Any]

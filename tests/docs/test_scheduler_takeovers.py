@@ -91,10 +91,8 @@ def run_on(server: RedisServer, tmp_path: Path) -> Iterator[RunOn]:
         program.kill()
 
 
-@pytest.mark.parametrize("stop", ["SIGKILL", pytest.param("SIGTERM", marks=pytest.mark.slow)])
-@pytest.mark.parametrize(
-    "settings", [pytest.param("beat-in-database", marks=pytest.mark.slow), "beat-in-redis"]
-)
+@pytest.mark.parametrize("stop", ["SIGKILL", "SIGTERM"])
+@pytest.mark.parametrize("settings", ["beat-in-database", "beat-in-redis"])
 def test_a_standby_celery_beat_does_not_repeat_a_daily_task(
     settings: str,
     stop: str,
@@ -130,9 +128,7 @@ def test_a_standby_celery_beat_does_not_repeat_a_daily_task(
         assert daily_tasks_once_led_by("host-2") == 2
 
 
-@pytest.mark.parametrize(
-    "trigger", ['"interval", days=1', pytest.param('"cron", hour=3', marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("trigger", ['"interval", days=1', '"cron", hour=3'])
 def test_a_new_leader_of_apscheduler_runs_a_missed_daily_job_once(
     trigger: str, run_on: RunOn, tmp_path: Path
 ) -> None:

@@ -169,7 +169,6 @@ async def request(port: int, form: str, number: int) -> None:
     await writer.wait_closed()
 
 
-@pytest.mark.server_independent
 def test_streams_respect_the_limit_and_release_their_permits(
     port: int, lock_server: LockServer, connect: Connect, tmp_path: Path
 ) -> None:

@@ -163,7 +163,6 @@ def test_one_worker_migrates_and_each_worker_gets_a_clone(project: Project) -> N
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 def test_a_run_without_xdist_replaces_the_databases_of_a_killed_run(project: Project) -> None:
     killed = project.start("", ONE_TEST.format(workers=2))
     eventually(lambda: project.noted("used"))
@@ -175,7 +174,6 @@ def test_a_run_without_xdist_replaces_the_databases_of_a_killed_run(project: Pro
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 def test_concurrent_runs_get_different_databases(project: Project) -> None:
     first = project.start("", ONE_TEST.format(workers=2))
     eventually(lambda: project.noted("used"))
@@ -185,7 +183,6 @@ def test_concurrent_runs_get_different_databases(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["maker", "other"])
 def test_a_killed_worker_is_replaced(project: Project, victim: str) -> None:
     tests = f"""
@@ -204,7 +201,6 @@ def test_a_killed_worker_is_replaced(project: Project, victim: str) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 def test_a_failed_migration_is_reported_and_leaves_no_database(project: Project) -> None:
     (project.folder / "broken").touch()
     output = project.run("-n2 --dist=each")
@@ -213,7 +209,6 @@ def test_a_failed_migration_is_reported_and_leaves_no_database(project: Project)
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 def test_a_test_that_is_rerun_keeps_its_clone(project: Project) -> None:
     tests = """
         def test_flaky(database, request): assert request.node.execution_count == 2
@@ -224,7 +219,6 @@ def test_a_test_that_is_rerun_keeps_its_clone(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 @only_django
 @pytest.mark.parametrize("cloned", [["default"], ["default", "archive"]], ids="+".join)
 def test_django_test_cases_work_with_several_databases(project: Project, cloned: list[str]) -> None:
@@ -267,7 +261,6 @@ def test_django_test_cases_work_with_several_databases(project: Project, cloned:
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 @only_django
 def test_django_can_use_a_connection_pool(project: Project) -> None:
     pytest.importorskip("psycopg_pool")
@@ -277,7 +270,6 @@ def test_django_can_use_a_connection_pool(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 @only_django
 def test_reuse_db_keeps_the_clone_and_does_not_migrate_again(project: Project) -> None:
     for options in ("--reuse-db --create-db", "--reuse-db"):
@@ -286,7 +278,6 @@ def test_reuse_db_keeps_the_clone_and_does_not_migrate_again(project: Project) -
         assert project.databases_left() == ["test_shop_0"]
 
 
-@pytest.mark.slow
 @only_django
 def test_no_migrations_runs_no_migration(project: Project) -> None:
     tests = """
@@ -298,7 +289,6 @@ def test_no_migrations_runs_no_migration(project: Project) -> None:
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 @only_alembic
 def test_an_env_py_with_its_own_url_cannot_migrate_the_real_database(project: Project) -> None:
     own_url = f"config = context.config; config.set_main_option('sqlalchemy.url', '{URL}')"
@@ -307,7 +297,6 @@ def test_an_env_py_with_its_own_url_cannot_migrate_the_real_database(project: Pr
     assert project.databases_left() == []
 
 
-@pytest.mark.slow
 @only_alembic
 def test_an_env_py_may_leave_a_connection_open(project: Project) -> None:
     project.replace("migrations/env.py", "pool.NullPool,\n    )", "pool.QueuePool,\n    )")

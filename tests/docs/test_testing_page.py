@@ -18,7 +18,6 @@ pytestmark = pytest.mark.skipif(not DOCS.exists(), reason="the documentation is 
 TESTING = DOCS / "howto" / "testing.rst"
 
 
-@pytest.mark.slow
 def test_the_example_tests_of_the_testing_page_pass(tmp_path: Path, short_folder: Path) -> None:
     page = DOCS / "howto" / "testing.rst"
     url = f"embedded://{short_folder}/testing"
@@ -30,7 +29,6 @@ def test_the_example_tests_of_the_testing_page_pass(tmp_path: Path, short_folder
     assert "8 passed" in done.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("databases", [2, 3])
 def test_a_test_that_runs_alone_overlaps_with_no_other(databases: int, suite: Suite) -> None:
     (suite.folder / "conftest.py").write_text(named_block(TESTING, "share-all-tests"))
@@ -73,7 +71,6 @@ def test_a_test_that_runs_alone_overlaps_with_no_other(databases: int, suite: Su
         assert "test_restart" not in running or len(running) == 1
 
 
-@pytest.mark.slow
 def test_later_tests_wait_behind_a_test_that_runs_alone(suite: Suite) -> None:
     (suite.folder / "conftest.py").write_text(named_block(TESTING, "share-all-tests"))
     others = """
@@ -96,7 +93,6 @@ def test_later_tests_wait_behind_a_test_that_runs_alone(suite: Suite) -> None:
     assert suite.notes() == ["test_first", "test_restart", "test_later"]
 
 
-@pytest.mark.slow
 def test_a_hook_can_mark_the_tests_that_use_a_fixture(suite: Suite) -> None:
     (suite.folder / "conftest.py").write_text(named_block(TESTING, "mark-by-fixture"))
     code = """
@@ -115,7 +111,6 @@ def test_a_hook_can_mark_the_tests_that_use_a_fixture(suite: Suite) -> None:
     assert suite.notes() == ["True", "False"]
 
 
-@pytest.mark.slow
 def test_the_workers_of_two_django_runs_get_different_databases(suite: Suite) -> None:
     (suite.folder / "conftest.py").write_text(named_block(TESTING, "django-database"))
     (suite.folder / "settings.py").write_text(

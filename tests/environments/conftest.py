@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import ServerOf
 from tests.support.programs import Program
 from tests.support.servers import LockServer
@@ -48,13 +47,13 @@ def program(command: Callable[..., Program]) -> Callable[..., Program]:
     return start
 
 
-@pytest.fixture(params=["redis", "etcd", SLOW_POSTGRESQL])
+@pytest.fixture(params=["redis", "etcd", "postgresql"])
 def lock_server(request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
     """A lock server of each family."""
     return server_of(request.param)
 
 
-@pytest.fixture(params=["redis", SLOW_POSTGRESQL])
+@pytest.fixture(params=["redis", "postgresql"])
 def socket_family(request: pytest.FixtureRequest) -> str:
     """A family of servers whose clients use plain sockets. gRPC has other limits."""
     return str(request.param)

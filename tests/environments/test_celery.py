@@ -28,9 +28,7 @@ def worker(
     server: RedisServer, command: Callable[..., Program], name: str, tmp_path: Path
 ) -> Worker:
     """A function that starts a worker with this kind of pool. The worker sends itself tasks."""
-    for package in ("celery", "kombu"):
-        if find_spec(package) is None:
-            pytest.skip(f"{package} is not installed")
+    pytest.importorskip("celery", reason="celery is not installed")
     (tmp_path / "counter").write_text("0")
     (tmp_path / "notes").touch()
 
@@ -81,7 +79,6 @@ def ended(running: Program, number: int = signal.SIGTERM) -> None:
     assert running.process.wait(60) == 0, running.errors
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_tasks_of_a_pool_exclude_each_other(
     pool: str, server: RedisServer, worker: Worker, name: str, tmp_path: Path
@@ -94,7 +91,6 @@ def test_tasks_of_a_pool_exclude_each_other(
     assert server.leftovers(name) == set()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_tasks_of_a_pool_exclude_each_other_on_etcd(
     pool: str, etcd_server: LockServer, worker: Worker, name: str, tmp_path: Path
@@ -107,7 +103,6 @@ def test_tasks_of_a_pool_exclude_each_other_on_etcd(
     assert etcd_server.leftovers(name) == set()
 
 
-@pytest.mark.slow
 def test_a_soft_time_limit_interrupts_acquire_and_removes_the_waiter(
     lock_server: LockServer, worker: Worker, connect: Connect, name: str, tmp_path: Path
 ) -> None:
@@ -129,7 +124,6 @@ def test_a_soft_time_limit_interrupts_acquire_and_removes_the_waiter(
     eventually(lambda: lock_server.leftovers(name) <= {":withdrawn"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["the worker", "each child, after its task"])
 def test_prefork_children_release_their_locks_at_exit(
     how: str, lock_server: LockServer, worker: Worker, name: str, tmp_path: Path
@@ -146,7 +140,6 @@ def test_prefork_children_release_their_locks_at_exit(
     eventually(lambda: lock_server.leftovers(name) == set())
 
 
-@pytest.mark.slow
 def test_the_lock_of_a_running_thread_is_abandoned_when_a_prefork_child_exits(
     lock_server: LockServer, worker: Worker, connect: Connect, name: str, tmp_path: Path
 ) -> None:
@@ -171,7 +164,6 @@ for name in fencedlock.errors.__all__:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("serializer", "lock"), [("json", None), ("pickle", "orders")])
 def test_errors_keep_their_class_and_message_in_task_results(
     serializer: str, lock: str | None, server: RedisServer, worker: Worker, name: str

@@ -18,11 +18,7 @@ import pytest
 import fencedlock.asyncio
 from fencedlock import ConfigurationError, exclusive, limited, requires
 
-pytestmark = [
-    pytest.mark.slow,
-    # Cython also warns about an asynchronous generator that has never been started.
-    pytest.mark.filterwarnings("ignore:coroutine 'async_generator' was never awaited"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine 'async_generator' was never awaited")
 
 CYTHON = ["Cython.Build.Cythonize", "-i", "-3"]
 COMPILERS = {

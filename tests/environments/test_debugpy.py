@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import fencedlock
-from tests.support.any_server import SLOW_POSTGRESQL18, for_release
 from tests.support.fixture_types import Connect
 from tests.support.programs import PATIENCE_SECONDS, Program
 from tests.support.servers import LockServer
@@ -48,10 +47,10 @@ class Editor:
         self._stream.close()
 
 
-@pytest.mark.parametrize("when", ["later", pytest.param("at once", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("when", ["later", "at once"])
 @pytest.mark.parametrize(
     "server_kind",
-    ["valkey", SLOW_POSTGRESQL18, *for_release("etcd35", "sentinel", "cluster", "quorum")],
+    ["valkey", "postgresql18", "etcd35", "sentinel", "cluster", "quorum"],
 )
 def test_a_lock_is_kept_at_a_breakpoint_that_stops_the_threads_of_libraries(
     when: str, backend: LockServer, program: Callable[..., Program], connect: Connect, name: str

@@ -24,7 +24,6 @@ pytestmark = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cls", ["RLock", "Lock"])
 def test_children_that_inherit_an_unused_client_exclude_each_other(
     cls: str, lock_server: LockServer, program: Callable[..., Program], name: str, tmp_path: Path
@@ -33,14 +32,12 @@ def test_children_that_inherit_an_unused_client_exclude_each_other(
     finished(running, lock_server, name)
 
 
-@pytest.mark.slow
 def test_a_grandchild_that_inherits_an_unused_client_gets_a_new_id(
     lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:
     finished(program("copying", "unused_generations", lock_server.url, name), lock_server, name)
 
 
-@pytest.mark.slow
 def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
     server_of: ServerOf, connect: Connect, program: Callable[..., Program], name: str
 ) -> None:
@@ -55,7 +52,6 @@ def test_a_child_does_not_keep_its_dead_parent_in_the_queue_of_postgresql(
     assert not client.inspect(name).locked
 
 
-@pytest.mark.slow
 def test_a_fork_is_detected_if_the_child_has_the_same_pid(
     lock_server: LockServer, program: Callable[..., Program], name: str
 ) -> None:

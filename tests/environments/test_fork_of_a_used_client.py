@@ -65,7 +65,6 @@ def test_the_child_of_a_waiter_queues_and_subscribes_separately(
     finished(program("copying", "waiting", socket_server.url, name), socket_server, name)
 
 
-@pytest.mark.slow
 def test_a_child_forked_during_acquire_does_not_take_the_grant(
     server: RedisServer, program: Callable[..., Program], name: str
 ) -> None:

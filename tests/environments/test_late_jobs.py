@@ -18,7 +18,7 @@ from tests.support.waiting import eventually, reaches
 
 celery = pytest.importorskip("celery")
 pytest.importorskip("apscheduler")
-pytestmark = pytest.mark.slow
+
 
 TTL = 8
 OUTAGE_SECONDS = 5

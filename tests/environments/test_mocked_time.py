@@ -12,7 +12,6 @@ import pytest
 
 import fencedlock
 from fencedlock._platform.interrupts import make_mutex
-from tests.support.any_server import SLOW_POSTGRESQL18, for_release
 from tests.support.contenders import visit
 from tests.support.etcd_servers import EtcdServer
 from tests.support.fixture_types import Connect
@@ -24,8 +23,10 @@ from tests.support.servers import LockServer
         "memory",
         "valkey",
         "etcd35",
-        SLOW_POSTGRESQL18,
-        *for_release("sentinel", "cluster", "quorum"),
+        "postgresql18",
+        "sentinel",
+        "cluster",
+        "quorum",
     ]
 )
 def server_kind(request: pytest.FixtureRequest) -> str:

@@ -15,15 +15,8 @@ from tests.support.pool_scripts import (
 METHODS = multiprocessing.get_all_start_methods()
 
 
-def with_methods(methods: list[str]) -> pytest.MarkDecorator:
-    """CI leaves out spawn where it can use forkserver, whose workers inherit in the same way."""
-    spawn = pytest.param("spawn", marks=[pytest.mark.slow] if "forkserver" in methods else [])
-    cases = [spawn if method == "spawn" else method for method in methods]
-    return pytest.mark.parametrize("method", cases)
-
-
-every_method = with_methods(METHODS)
-without_fork = with_methods([each for each in METHODS if each != "fork"])
+every_method = pytest.mark.parametrize("method", METHODS)
+without_fork = pytest.mark.parametrize("method", [each for each in METHODS if each != "fork"])
 
 
 @every_method

@@ -1,7 +1,7 @@
 """A worker that was never forked knows that it is a worker.
 
-Only the private ``Process._parent_pid`` shows this. The other tests of CI use a fork server, whose
-workers Linux marks as forked.
+Only the private ``Process._parent_pid`` shows this. Linux marks the workers of a fork server as
+forked.
 """
 
 from tests.support.pool_scripts import Script, script  # noqa: F401

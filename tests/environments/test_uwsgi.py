@@ -85,7 +85,6 @@ def uwsgi(
     return start
 
 
-@pytest.mark.slow
 def test_an_unsafe_fork_gives_an_error_that_names_both_remedies(
     lock_server: LockServer, uwsgi: Callable[..., Program], port: int
 ) -> None:
@@ -96,7 +95,6 @@ def test_an_unsafe_fork_gives_an_error_that_names_both_remedies(
     running.process.wait(60)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("remedy", [None, "--lazy-apps", "--py-call-uwsgi-fork-hooks"])
 def test_uwsgi_workers_exclude_each_other_and_release_at_exit(
     remedy: str | None,

@@ -9,10 +9,10 @@ beyond these limits, so the slow cases run alone.
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.support.any_server import for_release
 from tests.support.servers import any_redis_server
 from tests.tools.faults.application import FILTER, HANDLER, HANDLER_LOCK
 from tests.tools.faults.history import OK, load
@@ -27,8 +27,6 @@ from tests.tools.faults.targets.quorum import QuorumTarget
 from tests.tools.faults.targets.redis import RedisTarget
 from tests.tools.faults.targets.sentinel import SentinelTarget
 from tests.tools.simulation.redis_comparison import STEPS
-
-pytestmark = pytest.mark.alone
 
 SECONDS = 12.0
 NAMES = tuple(
@@ -50,7 +48,11 @@ SURVIVABLE = tuple(name for name in NAMES if name != "step-server-clock")
 """The faults under which the servers are expected to keep all guarantees."""
 
 
-@pytest.mark.parametrize("kind", [*FIRST_SERVERS, *for_release(*OTHER_SERVERS)])
+def alone(*kinds: str) -> list[Any]:
+    return [pytest.param(kind, marks=pytest.mark.alone) for kind in kinds]
+
+
+@pytest.mark.parametrize("kind", [*FIRST_SERVERS, *alone(*OTHER_SERVERS)])
 def test_guarantees_hold_under_combined_faults(kind: str, run: Callable[..., Report]) -> None:
     report = run(kind, SURVIVABLE, 1, SECONDS)
     assert not report.violations, "\n".join(map(str, report.violations))
@@ -60,7 +62,7 @@ def test_guarantees_hold_under_combined_faults(kind: str, run: Callable[..., Rep
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("kind", ["postgresql", *for_release("pgbouncer")])
+@pytest.mark.parametrize("kind", ["postgresql", *alone("pgbouncer")])
 def test_guarantees_hold_under_combined_faults_on_postgresql(
     kind: str, run: Callable[..., Report]
 ) -> None:
@@ -74,8 +76,8 @@ def test_guarantees_hold_under_combined_faults_on_postgresql(
     raise AssertionError("no run has had both faults and writes")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgresql", "pgbouncer", "etcd-cluster"])
+@pytest.mark.alone
 def test_guarantees_hold_while_commits_are_shared(kind: str, run: Callable[..., Report]) -> None:
     special = "late-packets" if kind == "etcd-cluster" else "cancel-queries"
     nemeses = ("cut", "restart-server", "interrupt-client", special)
@@ -86,8 +88,8 @@ def test_guarantees_hold_while_commits_are_shared(kind: str, run: Callable[..., 
     assert report.sharing.shared_fraction > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["etcd35", "valkey", "postgresql"])
+@pytest.mark.alone
 def test_guarantees_hold_with_slow_links_and_forced_releases(
     kind: str, run: Callable[..., Report]
 ) -> None:
@@ -98,9 +100,9 @@ def test_guarantees_hold_with_slow_links_and_forced_releases(
     assert report.slow_links.notices > 0
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["valkey", "etcd35", "postgresql"])
+@pytest.mark.alone
 def test_no_lock_is_lost_to_a_bad_application_and_short_outages(
     kind: str, run: Callable[..., Report]
 ) -> None:
@@ -111,9 +113,9 @@ def test_no_lock_is_lost_to_a_bad_application_and_short_outages(
     assert misbehaved.keys() & {FILTER, HANDLER, HANDLER_LOCK}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", MAINTAINED)
+@pytest.mark.alone
 def test_planned_work_loses_no_lock_and_fails_no_call(
     kind: str, run: Callable[..., Report]
 ) -> None:
@@ -124,14 +126,13 @@ def test_planned_work_loses_no_lock_and_fails_no_call(
     assert report.grants > 0
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_guarantees_hold_if_postgresql_crashes_after_a_grant(run: Callable[..., Report]) -> None:
     report = run("postgresql", ("crash-after-grant",), 1, SECONDS / 6)
     assert not report.violations, "\n".join(map(str, report.violations))
     assert report.faults > 0
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("kind", "nemeses"),
@@ -142,6 +143,7 @@ def test_guarantees_hold_if_postgresql_crashes_after_a_grant(run: Callable[..., 
     ],
     ids=["synchronous", "asynchronous", "clock"],
 )
+@pytest.mark.alone
 def test_guarantees_hold_on_postgresql_with_standbys(
     kind: str, nemeses: tuple[str, ...], run: Callable[..., Report]
 ) -> None:
@@ -152,8 +154,8 @@ def test_guarantees_hold_on_postgresql_with_standbys(
     assert report.faults > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["valkey", "etcd35"])
+@pytest.mark.alone
 def test_shared_lock_guarantees_hold_under_combined_faults(
     kind: str, run: Callable[..., Report]
 ) -> None:
@@ -163,9 +165,9 @@ def test_shared_lock_guarantees_hold_under_combined_faults(
     assert report.faults > 0
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["postgresql", "pgbouncer", "postgresql-sync", "postgresql-async"])
+@pytest.mark.alone
 def test_shared_lock_guarantees_hold_under_combined_faults_on_postgresql(
     kind: str, run: Callable[..., Report]
 ) -> None:
@@ -180,11 +182,11 @@ def test_shared_lock_guarantees_hold_under_combined_faults_on_postgresql(
     raise AssertionError("no run has had both faults and completed work")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "nemesis"),
     [("valkey", "step-server-clock"), ("redis", "partition"), ("etcd", "partition")],
 )
+@pytest.mark.alone
 def test_guarantees_hold_under_partitions_and_server_clock_steps(
     kind: str, nemesis: str, run: Callable[..., Report]
 ) -> None:
@@ -199,13 +201,13 @@ BREAKERS = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_every_step_of_a_real_server_matches_the_model(run: Callable[..., Report]) -> None:
     report = run(any_redis_server(), BREAKERS, 1, SECONDS / 2, model=True)
     assert report.violations == []
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_a_step_that_differs_from_the_model_is_reported(
     run: Callable[..., Report], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -214,7 +216,7 @@ def test_a_step_that_differs_from_the_model_is_reported(
     assert {violation.rule for violation in report.violations} == {"the model can't do this"}
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_forked_children_acquire_locks_without_violations(run: Callable[..., Report]) -> None:
     """A child must acquire a lock, because an idle or missing child causes no violation either."""
     for seed in range(2, 8):

@@ -178,7 +178,6 @@ class Fleet:
             list(threads.map(Instance.stop, self._instances))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("primitive", ["Semaphore", "RWLock", "Election"])
 def test_a_fleet_survives_deploys_data_loss_and_a_full_server(
     primitive: str, own_server: NewRedis
@@ -197,7 +196,6 @@ def test_a_fleet_survives_deploys_data_loss_and_a_full_server(
         fleet.check(OLD)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgresql18", "pgbouncer"])
 @pytest.mark.parametrize("primitive", ["RLock", "FairLock", "Election"])
 def test_a_fleet_on_postgresql_survives_deploys_a_crash_and_data_loss(

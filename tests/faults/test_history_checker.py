@@ -728,7 +728,6 @@ def count(rule: Callable[[History, Bounds], Any], history: History) -> int:
     return len(list(rule(history, BOUNDS)))
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(400), deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_the_rules_agree_with_their_reference_implementations(rng: random.Random) -> None:
@@ -787,7 +786,6 @@ def test_fault_windows_detect_overlapping_intervals(
     assert Windows(faults).meet(begun, begun + length) is meet
 
 
-@pytest.mark.slow
 def test_a_history_of_100000_events_is_checked_quickly() -> None:
     """The bound is generous because machines differ. A rule in O(n²) would take minutes."""
     story = Story()

@@ -45,7 +45,6 @@ def test_the_life_of_a_row_on_postgresql_can_be_shortened() -> None:
     assert new_names.shortened_ddl(DDL, 1) != DDL
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["valkey", "cluster", "postgresql"])
 def test_a_run_uses_names_again_after_their_records_have_expired(

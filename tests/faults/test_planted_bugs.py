@@ -35,7 +35,6 @@ def test_each_bug_in_sql_can_be_planted() -> None:
     assert [name for name, plant in PLANTS.items() if plant.sql[0] not in DDL] == []
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "name",
@@ -68,7 +67,6 @@ def test_a_planted_bug_is_caught(name: str, run: Callable[..., Report]) -> None:
     pytest.fail(f"{MAX_TRIES} runs have not shown it; they found {found or 'nothing'}")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "sql",
     [

@@ -70,7 +70,6 @@ def behind_a_proxy(database: Database, stack: ExitStack) -> Database:
     return {key: value for key, value in moved.items() if key != "unix_socket"}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300 + SECONDS)
 @pytest.mark.parametrize("kind", COUNTERS)
 @pytest.mark.expensive(cases=2)

@@ -34,9 +34,7 @@ def create(store: Store) -> None:
         store.create()
 
 
-@pytest.mark.parametrize(
-    "columns", ["", pytest.param(COLUMNS, marks=pytest.mark.slow)], ids=["table", "columns"]
-)
+@pytest.mark.parametrize("columns", ["", COLUMNS], ids=["table", "columns"])
 @pytest.mark.parametrize("store_name", stores_of("mysql", "postgresql"))
 def test_create_needs_only_the_privileges_of_check_if_the_table_exists(
     store_name: str, columns: str, open_store: Callable[..., Store]

@@ -61,7 +61,6 @@ def galera() -> Iterator[list[Database]]:
         yield [{**database, "unix_socket": node.socket} for node in nodes]
 
 
-@pytest.mark.slow
 def test_rechecking_a_token_conflicts_with_a_check_on_another_node(
     galera: list[Database], open_store: Callable[..., Store]
 ) -> None:

@@ -246,7 +246,6 @@ WRITERS = 4
 ROUNDS = 150
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_login", [True, False], ids=["login", "no login"])
 @each_store
 def test_each_contended_transaction_commits_correctly_or_raises(

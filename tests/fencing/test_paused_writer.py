@@ -89,7 +89,6 @@ def write_and_freeze(
     store.close()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_SECONDS)
 @pytest.mark.parametrize("store_name", list(STORES))
 @pytest.mark.expensive(cases=3)

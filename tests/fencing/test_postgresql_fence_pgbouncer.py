@@ -12,7 +12,6 @@ from tests.support.pgbouncer import unix_pgbouncer
 OLD, NEW = FencingToken("a", 5), FencingToken("a", 6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store_name", ["psycopg", "psycopg-async", "asyncpg"])
 def test_check_leaves_no_prepared_statements_behind_pgbouncer(
     store_name: str, open_store: Callable[..., Store]

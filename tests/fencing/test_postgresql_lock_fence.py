@@ -47,9 +47,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.fixture(
-    params=[READ_COMMITTED, REPEATABLE_READ, pytest.param(SERIALIZABLE, marks=pytest.mark.slow)]
-)
+@pytest.fixture(params=[READ_COMMITTED, REPEATABLE_READ, SERIALIZABLE])
 def level(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -63,7 +61,6 @@ def shop(backend: PostgreSQLLockServer, level: str) -> Iterator[Shop]:
 # --- the guarantee
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("ending", ["expired", "released"])
 def test_the_next_holder_waits_for_the_commit_and_reads_the_write(shop: Shop, ending: str) -> None:
     db = shop.checked()
@@ -132,7 +129,6 @@ def test_a_hold_that_has_ended_is_refused_without_a_next_holder(shop: Shop, endi
     assert caught.value.stored is None
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("ending", ["expired", "released"])
 def test_a_check_waits_for_an_uncommitted_grant_and_is_refused(shop: Shop, ending: str) -> None:
     db = shop.begin()
@@ -197,7 +193,6 @@ def rewrite_table(shop: Shop, command: str) -> None:
     shop.connect().execute(f"{command} fencedlock.locks {using}")
 
 
-@pytest.mark.slow
 def test_fencing_still_works_when_the_lock_row_is_replaced(shop: Shop) -> None:
     era = f"SELECT era FROM fencedlock.locks WHERE key = '{shop.key}'"
     first_era = value(shop.admin, era)
@@ -269,7 +264,6 @@ def test_attaching_waits_for_a_check_that_is_reading_the_lock(shop: Shop) -> Non
 # --- edge cases
 
 
-@pytest.mark.smoke
 def test_protect_refuses_a_write_after_the_check_was_rolled_back(shop: Shop) -> None:
     shop.fence.protect(shop.admin, shop.name)
     db = shop.begin()
@@ -295,7 +289,6 @@ def test_a_check_in_a_released_savepoint_still_blocks_the_next_holder(shop: Shop
     assert not shop.next.acquire(blocking=False)
 
 
-@pytest.mark.smoke
 def test_beginning_before_acquire_fails_only_above_read_committed(shop: Shop) -> None:
     shop.lock.release()
     first, second = shop.begin(), shop.begin()
@@ -330,7 +323,6 @@ def test_a_checked_transaction_reacquires_ahead_of_waiters(shop: Shop) -> None:
     assert waiter.result()
 
 
-@pytest.mark.smoke
 @only_directly
 @pytest.mark.parametrize("level", [READ_COMMITTED])
 @pytest.mark.parametrize("kind", ["RLock", "FairLock", "Semaphore"])
@@ -395,7 +387,6 @@ def test_a_waiter_terminates_the_transaction_of_a_frozen_holder(shop: Shop) -> N
     assert shop.count() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["postgresql18", "pgbouncer"])
 def test_a_renewed_hold_passes_in_a_transaction_that_outlasts_the_lease(shop: Shop) -> None:
     shop.lock.renew(2)
@@ -429,7 +420,6 @@ def lost_updates(server: PostgreSQLLockServer, level: str, *, is_fenced: bool) -
     return int(commits - count)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server_kind", "level"),
     [
@@ -442,7 +432,6 @@ def test_processes_that_stall_lose_no_update(backend: PostgreSQLLockServer, leve
     assert lost_updates(backend, level, is_fenced=True) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["postgresql18"])
 def test_processes_that_stall_lose_updates_without_the_check(backend: PostgreSQLLockServer) -> None:
     assert any(lost_updates(backend, READ_COMMITTED, is_fenced=False) for _ in range(5))
@@ -518,7 +507,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
 @only_directly
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.expensive(cases=3)

@@ -45,7 +45,7 @@ PERMITS, READERS, WRITERS = "permit permit", "read write", "write read"
 SERVERS = ["postgresql18", "postgresql", "pgbouncer"]
 DIRECT = [("postgresql18", READ_COMMITTED), ("postgresql", REPEATABLE_READ)]
 OTHER_LEVELS = [
-    pytest.param(kind, level, marks=pytest.mark.slow)
+    (kind, level)
     for kind in SERVERS
     for level in (READ_COMMITTED, REPEATABLE_READ, SERIALIZABLE)
     if (kind, level) not in DIRECT
@@ -455,7 +455,6 @@ def test_upgrading_after_a_read_check_raises_would_deadlock_error(
 
 @once
 @readers
-@pytest.mark.slow
 def test_an_upgrade_is_refused_behind_many_local_waiters(shop: SharedShop) -> None:
     with ThreadPoolExecutor(70) as crowd, closing(shop.checked()):
         shop.lock.release()
@@ -762,7 +761,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server_kind", [any_postgresql()])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_scenario_catches_each_planted_fault(backend: PostgreSQLLockServer, fault: str) -> None:

@@ -43,7 +43,6 @@ def lock(name: str) -> str:
 
 
 class TestWrites:
-    @pytest.mark.smoke
     def test_set_accepts_equal_or_higher_tokens_and_rejects_lower_tokens(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -64,7 +63,6 @@ class TestWrites:
         with pytest.raises(StaleTokenError):
             fence.set(data, FencingToken(lock, highest - 1), lock, "y")
 
-    @pytest.mark.smoke
     def test_set_hset_and_delete_write_unless_the_token_is_stale(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -83,7 +81,6 @@ class TestWrites:
         assert (data.get(lock), data.hget(f"{lock}/h", "a")) == ("x", "1")
         assert fence.delete(data, new, lock, f"{lock}/h", f"{lock}/none") == 2
 
-    @pytest.mark.smoke
     def test_an_oversized_hset_and_an_empty_delete_are_rejected(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -92,7 +89,6 @@ class TestWrites:
         with pytest.raises(ValueError, match="values"):
             fence.delete(data, FencingToken(lock, 5))
 
-    @pytest.mark.smoke
     def test_a_resource_rejects_the_tokens_of_another_lock(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -116,7 +112,6 @@ class TestWrites:
             fence.set(data, FencingToken(lock, 5), lock, "x")
             assert int(data.pttl(key)) > then_ms
 
-    @pytest.mark.smoke
     def test_the_fence_key_never_expires_with_ttl_none(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -125,13 +120,11 @@ class TestWrites:
         for_ever.set(data, FencingToken(lock, 5), lock, "x")
         assert data.pttl(for_ever.key(lock)) == -1
 
-    @pytest.mark.smoke
     @pytest.mark.parametrize("wrong", [0.5, -1, True, "7", float("nan")])
     def test_an_invalid_fence_ttl_is_rejected(self, wrong: Any) -> None:
         with pytest.raises(ConfigurationError, match="ttl"):
             RedisFence(ttl=wrong)
 
-    @pytest.mark.smoke
     def test_a_client_or_token_of_the_wrong_type_is_rejected(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -142,7 +135,6 @@ class TestWrites:
                 fence.set(wrong, FencingToken(lock, 5), lock, "x")
         assert repr(fence).startswith("RedisFence('fences/")
 
-    @pytest.mark.smoke
     def test_clients_with_different_encodings_share_one_fence(
         self, backend: RedisServer, fence: RedisFence, lock: str
     ) -> None:
@@ -160,7 +152,6 @@ class TestWrites:
             ):
                 fence.check(pipeline, FencingToken("other", 9), name)
 
-    @pytest.mark.smoke
     @pytest.mark.parametrize("wrong", [0, -1, "5", True], ids=repr)
     def test_set_rejects_an_invalid_expiry(
         self, data: redis.Redis, fence: RedisFence, lock: str, wrong: Any
@@ -196,7 +187,6 @@ class TestScripts:
             script(data, FencingToken(lock, 4), [lock])
         assert data.get(lock) == "1"
 
-    @pytest.mark.smoke
     def test_script_errors_keep_their_messages_and_line_numbers(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -242,7 +232,6 @@ class TestMulti:
             pipeline.set(token.lock, balance + 1)
             pipeline.execute()
 
-    @pytest.mark.smoke
     def test_a_transaction_writes_unless_the_token_is_stale(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -252,7 +241,6 @@ class TestMulti:
             self.transfer(data, fence, FencingToken(lock, 5))
         assert data.get(lock) == "3"
 
-    @pytest.mark.smoke
     def test_check_stores_the_token_without_execute(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -308,7 +296,6 @@ class TestMulti:
             pipeline.execute()
         assert data.get(f"{lock}/2") is None
 
-    @pytest.mark.smoke
     def test_check_requires_an_unused_sync_transaction_pipeline(
         self, data: redis.Redis, fence: RedisFence, lock: str
     ) -> None:
@@ -380,7 +367,6 @@ def test_in_a_cluster_the_resource_is_the_hash_tag(own_server: NewRedis) -> None
         assert cluster.get("{accounts/a}:balance") == "2"
 
 
-@pytest.mark.smoke
 def test_a_fence_does_not_write_into_the_key_of_a_lock(
     data: redis.Redis, backend: RedisServer, connect: Callable[..., Any], name: str
 ) -> None:

@@ -53,7 +53,6 @@ def test_update_fails_if_a_newer_token_is_checked_concurrently(fence: S3Fence) -
         fence.update(NEW, lambda _: fence.check(FencingToken("a", 7)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("attempts", "later"), [(1, 0), (2, 0), (2, RECENT - 1), (1, RECENT)])
 def test_an_update_with_a_lost_response_is_applied_exactly_once(
     attempts: int, later: int, fence: S3Fence, database: Database

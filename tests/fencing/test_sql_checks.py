@@ -49,7 +49,6 @@ def fences(store: Store) -> list[tuple[int, str]]:
     ]
 
 
-@pytest.mark.slow
 def test_equal_and_higher_tokens_pass_and_lower_ones_do_not(store: Store) -> None:
     big = 1_795_217_931_444_040
     write(store, token(big), 1)

@@ -12,9 +12,7 @@ from tests.fencing.stores import Store, stores_of
 OLD, NEW = FencingToken("a", 5), FencingToken("a", 6)
 
 
-@pytest.mark.parametrize(
-    "tables", ["accounts", pytest.param("fences", marks=pytest.mark.slow), "accounts, fences"]
-)
+@pytest.mark.parametrize("tables", ["accounts", "fences", "accounts, fences"])
 @pytest.mark.parametrize("store_name", stores_of("mysql", "postgresql"))
 def test_a_strict_fence_rejects_a_read_before_the_check(
     store_name: str, tables: str, open_store: Callable[..., Store]

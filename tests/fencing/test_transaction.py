@@ -29,7 +29,7 @@ SETUPS = [
     *[f"{each} in autocommit" for each in ("psycopg", "psycopg-async", "psycopg2", "pymysql")],
     "mysqlclient in autocommit",
     *[f"{each} with the locks" for each in stores_of("postgresql")],
-    *[pytest.param(f"{each} pooled", marks=pytest.mark.slow) for each in stores_of("postgresql")],
+    *[f"{each} pooled" for each in stores_of("postgresql")],
 ]
 
 

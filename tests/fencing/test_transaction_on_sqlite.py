@@ -9,8 +9,6 @@ import fencedlock
 from fencedlock.fencing.sqlite import SQLiteFence
 from fencedlock.testing import lose
 
-pytestmark = [pytest.mark.smoke, pytest.mark.server_independent]
-
 FENCE = SQLiteFence()
 
 

@@ -1,7 +1,6 @@
 """A test run of Django takes no lock in the real database.
 
 Only the private ``_TestState`` of Django shows that tests run, and nothing is refused without it.
-The other tests of this rule are too slow for CI.
 """
 
 from tests.support.django_projects import Project, project, server_kind  # noqa: F401

@@ -43,7 +43,6 @@ class Untidy(TestCase):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_locks_use_the_test_database_without_blocking_clone_or_drop(
     processes: str, project: Project
@@ -74,7 +73,6 @@ class Untidy(TestCase):
 """
 
 
-@pytest.mark.slow
 def test_a_running_holder_does_not_keep_the_test_database_from_being_dropped(
     project: Project,
 ) -> None:
@@ -101,7 +99,6 @@ class Second(First):
 """
 
 
-@pytest.mark.slow
 def test_a_spawned_test_process_leaves_the_database_that_it_used_at_startup(
     project: Project,
 ) -> None:
@@ -121,7 +118,6 @@ def main():
 """
 
 
-@pytest.mark.slow
 def test_locks_follow_a_test_database_that_no_test_runner_has_created(project: Project) -> None:
     """``manage.py testserver`` also creates its database without setting up a test environment."""
     project.run(WITHOUT_RUNNER, "shell", "-c", "import shop.models; shop.models.main()")
@@ -136,7 +132,6 @@ with LOCK, connection._nodb_cursor():  # as code does that creates a database fo
 """
 
 
-@pytest.mark.slow
 def test_no_client_is_closed_outside_a_test_run(project: Project) -> None:
     assert "locked: True" in project.run(MAINTENANCE, "check")
 
@@ -152,7 +147,6 @@ class Second(First):
 """
 
 
-@pytest.mark.slow
 def test_parallel_test_processes_may_use_memory(project: Project) -> None:
     output = project.run(IN_MEMORY, "test", "shop.models", "--parallel", "2", url="memory://")
     assert "Ran 2 tests" in output
@@ -169,7 +163,6 @@ class Simple(SimpleTestCase):
 """
 
 
-@pytest.mark.slow
 def test_a_simpletestcase_cannot_lock_in_the_real_database(project: Project) -> None:
     assert "Ran 1 test" in project.run(WITHOUT_DATABASE, "test", "shop.models")
     assert project.lock_keys() == []
@@ -206,7 +199,6 @@ def after_the_tests():  # Nothing is refused any more.
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("test", ["test_thread", "test_task"])
 def test_a_refused_test_does_not_reach_the_real_database_later(test: str, project: Project) -> None:
     output = project.run(REFUSED, "test", f"shop.models.Simple.{test}")
@@ -256,7 +248,6 @@ class Simple(SimpleTestCase):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["Workers", "Simple"])
 def test_a_worker_of_a_test_cannot_lock_in_the_real_database(case: str, project: Project) -> None:
     code = WORKERS + WORKER_WITHOUT_DATABASE
@@ -278,7 +269,6 @@ def main():
 """
 
 
-@pytest.mark.slow
 def test_a_worker_uses_another_database_only_if_it_asks(project: Project) -> None:
     command = ["shell", "-c", "import shop.models; shop.models.main()"]
     output = project.run(WORKERS + WORKERS_IN_PRODUCTION, *command)
@@ -303,7 +293,6 @@ for url in ("django://nowhere", "django://lite"):
 """
 
 
-@pytest.mark.slow
 def test_the_options_of_django_apply_and_wrong_aliases_are_explained(project: Project) -> None:
     project.server.sql(f"CREATE ROLE {project.name} SUPERUSER")
     project.database["PASSWORD"] = "unused"
@@ -322,7 +311,6 @@ def test_a_url_with_more_than_an_alias_is_refused(url: str) -> None:
     assert "secret" not in str(caught.value)
 
 
-@pytest.mark.slow
 def test_settings_that_cannot_be_imported_are_explained() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "fencedlock", "ls", "--url", "django://"],
@@ -383,7 +371,6 @@ class InOneTransaction(TestCase):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("url", ["django://", "memory://"])
 def test_a_read_to_write_upgrade_in_an_atomic_request_is_rejected(
     url: str, project: Project
@@ -400,7 +387,6 @@ for client in (fencedlock.default_client(), fencedlock.connect("django://", max_
 """
 
 
-@pytest.mark.slow
 def test_max_connections_applies_in_the_url_and_as_an_argument(project: Project) -> None:
     output = project.run(TWO_CONNECTIONS, "check", url="django://?max_connections=2")
     assert output.count("max_connections=2 leaves no connection for notifications") == 2

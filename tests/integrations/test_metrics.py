@@ -59,7 +59,6 @@ def test_threads_tasks_and_permits_are_counted_by_group(client: Client, name: st
     assert name not in repr(client.statistics().samples())
 
 
-@pytest.mark.slow
 def test_locks_on_postgresql_are_counted(server_of: ServerOf, connect: Connect, name: str) -> None:
     client = connect(server_of("postgresql").url)
     client.statistics()
@@ -213,7 +212,6 @@ def prometheus(tmp_path: Path) -> Iterator[Callable[..., Any]]:
         yield start
 
 
-@pytest.mark.slow
 def test_alerts_fire_only_on_faults_and_dashboard_panels_have_data(
     prometheus: Callable[..., Any],
     client: Client,

@@ -118,7 +118,6 @@ def test_a_delivery_of_a_task_that_has_ended_stores_no_result(first, second, tas
     assert job.apply(task_id="1", retries=second).state == "IGNORED"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("retries", "state"), [(0, "IGNORED"), (1, "SUCCESS")])
 def test_only_a_retry_waits_longer_than_a_lease_for_an_attempt_that_is_alive(
     retries, state, task, skipping, client, name
@@ -138,7 +137,6 @@ def test_only_a_retry_waits_longer_than_a_lease_for_an_attempt_that_is_alive(
         assert second.result().state == state
 
 
-@pytest.mark.slow
 def test_the_helpers_of_a_task_wait_for_one_lease_in_all(task, skipping, connect, server, name):
     helper = skipping(timeout=0, ttl=1)(work)
     job = task(lambda: [helper() for _ in range(200)])  # 200 waits would exceed the test's timeout.
@@ -179,7 +177,6 @@ def test_a_task_runs_with_a_mocked_request(task, skipping):
         assert job() == "ran"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", range(1, 5))
 def test_a_retry_waits_for_the_server_at_each_of_its_steps(step, task, own_server, proxy, connect):
     server = own_server(**KEEPS_DATA)

@@ -69,7 +69,7 @@ def test_a_small_rush_serves_each_customer_with_both_locks() -> None:
 
 
 OTHER_RUSHES = [
-    pytest.param(family, marks=[pytest.mark.slow, pytest.mark.alone])
+    pytest.param(family, marks=pytest.mark.alone)
     for family in ("postgresql", "etcd", "sentinel", "cluster", "quorum")
 ]
 

@@ -78,7 +78,6 @@ def test_the_sdist_has_all_of_the_repository(sdist: Path) -> None:
     assert missing == []
 
 
-@pytest.mark.slow
 def test_the_packaging_tests_pass_in_the_sdist(sdist: Path) -> None:
     command = [
         sys.executable,

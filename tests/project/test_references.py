@@ -41,8 +41,8 @@ def test_each_guarantee_has_a_smoke_test_on_each_server(monkeypatch: pytest.Monk
     """CI runs all smoke tests, so this holds for CI too."""
     pytest.importorskip("grpc", reason="grpcio is not installed")
     monkeypatch.delenv("FENCEDLOCK_SERVERS", raising=False)
-    files = sorted({file for file, _ in named_tests() if "mark.smoke" in read(file)})
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "smoke and ci"]
+    files = sorted({file for file, _ in named_tests()})
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "smoke"]
     collected = subprocess.check_output([*command, *files], cwd=ROOT, text=True)
     missing = []
     for guarantee, tests_by_file in TESTS.items():

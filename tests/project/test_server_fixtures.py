@@ -30,7 +30,6 @@ def test_a_port_that_is_in_use_is_not_handed_out_again() -> None:
         assert port not in {free_port() for _ in range(2000)}
 
 
-@pytest.mark.slow
 def test_a_restart_keeps_a_port_that_is_taken_for_a_moment(
     start: NewEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -50,7 +49,6 @@ def test_a_restart_keeps_a_port_that_is_taken_for_a_moment(
     assert server.port == port
 
 
-@pytest.mark.slow
 def test_the_report_of_a_failed_test_shows_why_a_server_crashed(start: NewEtcd) -> None:
     """Go prints the reason first, and then hundreds of lines of stack traces."""
     server = start()

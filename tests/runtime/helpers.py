@@ -6,14 +6,13 @@ from collections.abc import Callable
 import pytest
 
 import fencedlock
-from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import ServerOf
 from tests.support.servers import LockServer
 
 CLOSES = 150
 
 
-@pytest.fixture(params=["redis", "etcd", SLOW_POSTGRESQL])
+@pytest.fixture(params=["redis", "etcd", "postgresql"])
 def server(request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
     """A lock server of each family."""
     return server_of(request.param)

@@ -12,7 +12,6 @@ from tests.support.programs import ROOT
 pytest.importorskip("frontrun", reason="frontrun is not installed")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)  # It computes for 30 s, and gets a tenth of a core beside other tests.
 def test_invariants_hold_in_every_thread_interleaving() -> None:
     program = shutil.which("frontrun", path=sysconfig.get_path("scripts"))

@@ -3,15 +3,12 @@
 import pytest
 
 import fencedlock
-from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import ServerOf
 from tests.support.servers import RedisServer
 from tests.tools import stress
 
 
-@pytest.mark.parametrize(
-    "family", ["redis", pytest.param("etcd", marks=pytest.mark.slow), SLOW_POSTGRESQL]
-)
+@pytest.mark.parametrize("family", ["redis", "etcd", "postgresql"])
 def test_locks_stay_exclusive_and_never_stall(family: str, server_of: ServerOf, name: str) -> None:
     seconds = 2 if family == "redis" else 5
     assert stress.run(stress.Plan(server_of(family).url, name, seconds))
@@ -35,7 +32,6 @@ def test_a_token_that_does_not_increase_is_noticed(value: int) -> None:
     assert referee.has_failed
 
 
-@pytest.mark.slow
 def test_a_stall_is_reported_with_the_stacks(
     server: RedisServer, client: fencedlock.Client, name: str, capfd: pytest.CaptureFixture[str]
 ) -> None:

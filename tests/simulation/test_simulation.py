@@ -45,11 +45,11 @@ OF_STORES = {"check after the read"}
     "runs",
     [
         pytest.param("--seed 1 --runs 1", id="fixed seed"),
-        pytest.param(f"--minutes {MINUTES}", id="random seeds", marks=pytest.mark.slow),
+        pytest.param(f"--minutes {MINUTES}", id="random seeds"),
     ],
 )
 @pytest.mark.timeout(60 * (MINUTES + 5))
-@pytest.mark.expensive(cases=2)
+@pytest.mark.expensive(cases=10)
 def test_simulated_runs_have_no_violations(system: str, runs: str) -> None:
     done = simulation(*system.split(), *runs.split(), "--model")
     print(done.stdout)
@@ -69,7 +69,6 @@ def test_a_skipped_fault_is_not_recorded(tmp_path: Path) -> None:
     assert all(one.healed <= later.begun for one, later in itertools.pairwise(faults))
 
 
-@pytest.mark.slow
 @SYSTEMS
 @pytest.mark.expensive(cases=1)
 def test_clock_drift_causes_no_violation(system: str) -> None:
@@ -81,7 +80,6 @@ def test_clock_drift_causes_no_violation(system: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
 @SYSTEMS
 @pytest.mark.expensive(cases=1)
 def test_the_same_seed_gives_the_same_history(system: str) -> None:
@@ -96,7 +94,6 @@ def test_the_same_seed_gives_the_same_history(system: str) -> None:
     assert digests == [line for line in second.stdout.splitlines() if line[0].isdigit()][:5]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("system", "name"),
@@ -117,7 +114,6 @@ def test_a_planted_bug_is_found_from_a_fixed_seed(system: str, name: str) -> Non
     assert rules & set(plant.rules), done.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "name", [name for name, plant in OF_ONE_SERVER.items() if "silent losses" in plant.rules]

@@ -3,6 +3,7 @@
 import itertools
 import shutil
 import subprocess
+import time
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +31,6 @@ from tests.support.servers import (
     find_redis_server,
 )
 
-SLOW_POSTGRESQL = pytest.param("postgresql", marks=pytest.mark.slow)
-"""The family PostgreSQL, as a parameter that is marked as slow."""
-
-SLOW_POSTGRESQL18 = pytest.param("postgresql18", marks=pytest.mark.slow)
-"""The kind ``postgresql18``, as a parameter that is marked as slow."""
-
 WITH_TAKEOVER = pytest.mark.parametrize(
     "server_kind",
     [
@@ -47,17 +42,20 @@ WITH_TAKEOVER = pytest.mark.parametrize(
 )
 """Runs a test on the only kind of server whose clients take over the locks of ended processes."""
 
+_used_at: dict[str, float] = {}
+"""When a test has last asked for each kind of server."""
+
 _numbers = itertools.count(1)
 
 
-def for_release(*kinds: str) -> list[Any]:
-    """Return these kinds of server as parameters that only the release checks use."""
-    return [pytest.param(kind, marks=pytest.mark.slow) for kind in kinds]
+def kinds_used_since(moment: float) -> frozenset[str]:
+    """Return the kinds of server that tests have asked for since this monotonic time."""
+    return frozenset(kind for kind, used_at in _used_at.items() if used_at >= moment)
 
 
-def contract_kinds_and(*others: str) -> list[Any]:
-    """Return the kinds of server of the contract, and for a release also these others."""
-    return [*SERVER_KINDS, *for_release(*[kind for kind in others if kind not in SERVER_KINDS])]
+def contract_kinds_and(*others: str) -> list[str]:
+    """Return the kinds of server of the contract, and these others."""
+    return [*SERVER_KINDS, *[kind for kind in others if kind not in SERVER_KINDS]]
 
 
 def any_kind_of(family: str) -> str:
@@ -96,6 +94,7 @@ def make_server(folder: Path, kind: str, **settings: str) -> Any:
     The kind ``cluster/valkey`` is a cluster of servers of the kind ``valkey``, and
     ``pgbouncer/postgresql`` is PgBouncer in front of a server of the kind ``postgresql``.
     """
+    _used_at[kind] = time.monotonic()
     own = folder / f"server{next(_numbers)}"
     if kind == "memory":
         return NoServer()
@@ -144,9 +143,12 @@ def shared_server(servers: dict[str, LockServer], folder: Path, kind: str) -> An
 
     If it does not start, each test that needs it fails at once.
     """
+    _used_at[kind] = time.monotonic()
     if kind not in servers:
         servers[kind] = server = make_server(folder, kind)
         server.start()
+        if isinstance(server, RedisServer):
+            server.wait_until_old()
     shared: Any = servers[kind]
     assert shared.port, f"{kind} did not start for an earlier test, whose error says why"
     return shared

@@ -1,4 +1,4 @@
-"""The types that an application sees. ``tox run -e types`` checks this file, and nothing runs it.
+"""The types that an application sees. ``tox run -e more-types`` checks this file.
 
 mypy fails on a "type: ignore" that is not needed, so each one asserts that a mistake is reported.
 """

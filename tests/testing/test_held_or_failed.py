@@ -113,9 +113,9 @@ def unsuccessful(output: str) -> list[str]:
     ("kind", "options"),
     [
         ("embedded", ""),
-        pytest.param("embedded", "-n1", marks=pytest.mark.slow),
-        pytest.param("postgresql", "", marks=pytest.mark.slow),
-        pytest.param("etcd", "", marks=pytest.mark.slow),
+        ("embedded", "-n1"),
+        ("postgresql", ""),
+        ("etcd", ""),
     ],
 )
 def test_a_test_that_loses_a_resource_does_not_pass(
@@ -139,7 +139,7 @@ def test_a_test_that_loses_a_resource_does_not_pass(
     ("options", "fixture"),
     [
         ("", "server"),
-        pytest.param("-prerunfailures --reruns=2", "tmp_path", marks=pytest.mark.slow),
+        ("-prerunfailures --reruns=2", "tmp_path"),
     ],
     ids=["beside the teardown of a shared fixture", "with reruns"],
 )
@@ -160,7 +160,6 @@ def test_flushing_the_lock_server_fails_the_last_test(
     assert "has lost the resource 'db'" in said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("class_setup", ["", "def setup_class(cls): pass"], ids=["own", "kept"])
 def test_a_test_does_not_pass_if_the_server_cannot_confirm(
     class_setup: str, suite: Suite, own_server: Callable[[], LockServer]

@@ -41,8 +41,8 @@ def assert_passes(suite: Suite, code: str, options: str = "") -> None:
     [
         ("'db'", "'db'"),
         ("shared='db'", "'db'"),
-        pytest.param("'db'", "shared='db'", marks=pytest.mark.slow),
-        pytest.param("'db', permits=1", "'db', permits=1", marks=pytest.mark.slow),
+        ("'db'", "shared='db'"),
+        ("'db', permits=1", "'db', permits=1"),
     ],
 )
 def test_a_marked_test_fails_and_names_the_parent_that_has_its_resource(
@@ -100,7 +100,6 @@ def test_the_only_value_is_not_awaited_from_a_parent(suite: Suite, server: Redis
     assert_passes(suite, ONLY_DATABASE + code, f"--fencedlock-url={server.url}")
 
 
-@pytest.mark.slow
 def test_the_only_value_is_not_awaited_from_a_worker_that_waits_for_the_parent(
     suite: Suite,
 ) -> None:
@@ -116,7 +115,6 @@ def test_the_only_value_is_not_awaited_from_a_worker_that_waits_for_the_parent(
     assert_passes(suite, first + dedent(code), "-n2 --dist=each")
 
 
-@pytest.mark.slow
 def test_a_run_with_the_same_id_does_not_wait_for_its_parent_to_finish(suite: Suite) -> None:
     code = """
         database = shared_fixture(lambda: 1, name="database")
@@ -140,7 +138,6 @@ def test_a_run_in_the_same_process_names_its_parent(suite: Suite) -> None:
     assert_passes(suite, code)
 
 
-@pytest.mark.slow
 def test_an_inner_run_waits_for_a_value_that_somebody_else_has(suite: Suite) -> None:
     code = """
         import threading, fencedlock

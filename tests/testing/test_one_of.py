@@ -74,7 +74,6 @@ def tokens(
     assert {name: holds.count(name) for name in holds} == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scope", ["", ", scope='session'"], ids=["function", "session"])
 def test_runs_with_different_lists_get_different_values(scope: str, suite: Suite) -> None:
     for choices in ("[1, 2]", "(2, 1,)", "['1', '2', '3']"):
@@ -89,7 +88,6 @@ def test_runs_with_different_lists_get_different_values(scope: str, suite: Suite
     end_holder(suite, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("choices", ["[1]", "[1, 2]"])
 def test_the_value_of_a_killed_run_becomes_free(choices: str, suite: Suite) -> None:
     start_holder(suite, "[7, 8, 9], scope='session'")  # keeps the server running
@@ -100,7 +98,6 @@ def test_the_value_of_a_killed_run_becomes_free(choices: str, suite: Suite) -> N
     assert suite.notes() == ["7", "1", "1"]
 
 
-@pytest.mark.slow
 def test_the_replacement_of_a_killed_worker_gets_its_value(suite: Suite) -> None:
     said = suite.run(
         "-n1",
@@ -116,7 +113,6 @@ def test_the_replacement_of_a_killed_worker_gets_its_value(suite: Suite) -> None
     assert " 1 failed, 7 passed in" in said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["load", "worksteal", "loadscope", "each"])
 def test_more_workers_than_values_take_turns(mode: str, suite: Suite) -> None:
     said = suite.run(
@@ -147,7 +143,6 @@ def test_more_workers_than_values_take_turns(mode: str, suite: Suite) -> None:
     assert f" {36 if mode == 'each' else 12} passed in" in said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "-n1"])
 @pytest.mark.parametrize("test", ["(db): pass", "(request): request.getfixturevalue('db')"])
 def test_a_worker_reports_on_stderr_that_it_waits_for_a_value(
@@ -163,7 +158,6 @@ def test_a_worker_reports_on_stderr_that_it_waits_for_a_value(
     assert "test_it is waiting for a value of one_of('db')" in capfd.readouterr().err
 
 
-@pytest.mark.slow
 def test_only_the_first_test_of_a_scope_waits_for_the_timeout(suite: Suite) -> None:
     """If every test waited, the run would exceed the timeout of this test."""
     start_holder(suite, "[1], scope='session'")
@@ -213,14 +207,12 @@ DEADLOCKS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cause", DEADLOCKS)
 def test_a_deadlock_fails_the_test_that_waits_for_a_value(cause: str, suite: Suite) -> None:
     said = suite.run("-n2 --dist=each", DEADLOCKS[cause])
     assert "are in use, and waiting would deadlock" in said
 
 
-@pytest.mark.slow
 def test_a_long_wait_for_a_running_worker_is_not_a_deadlock(suite: Suite) -> None:
     said = suite.run(
         "-n3 --dist=each",
@@ -239,7 +231,6 @@ def test_a_long_wait_for_a_running_worker_is_not_a_deadlock(suite: Suite) -> Non
     assert " 6 passed in" in said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("fixtures", "setups"), [("server, app", 1), ("app, server", 2)])
 def test_the_worker_that_owns_a_shared_fixture_releases_its_value(
     fixtures: str, setups: int, suite: Suite
@@ -290,7 +281,6 @@ def test_no_test_runs_after_the_value_is_lost(suite: Suite) -> None:
     assert suite.notes() == ["another"]
 
 
-@pytest.mark.slow
 def test_a_suspended_run_fails_if_another_run_has_its_value(suite: Suite) -> None:
     suite.write(HOLDER.format(arguments="[1], scope='session'") + "def test_next(db): note(db)")
     first = suite.start(f"-prerunfailures --reruns=1 --fencedlock-url={suite.url}?ttl=3")
@@ -303,7 +293,6 @@ def test_a_suspended_run_fails_if_another_run_has_its_value(suite: Suite) -> Non
     assert suite.notes() == ["1", "1"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgresql", "etcd"])
 @pytest.mark.parametrize(
     "test",

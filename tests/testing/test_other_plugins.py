@@ -120,7 +120,6 @@ def with_result(result: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("row", found, ids=[f"{row.plugin} {row.usage}" for row in found])
 
 
-@pytest.mark.slow
 @with_result("take turns")
 def test_marked_tests_take_turns_and_a_loss_is_an_error(row: Row, suite: Suite) -> None:
     write_suite(suite, row)
@@ -132,7 +131,6 @@ def test_marked_tests_take_turns_and_a_loss_is_an_error(row: Row, suite: Suite) 
     assert suite.notes() == ["ran"] * 9 * copies
 
 
-@pytest.mark.slow
 @with_result("fail")
 def test_marked_tests_fail_without_running(row: Row, suite: Suite) -> None:
     write_suite(suite, row)
@@ -144,7 +142,6 @@ def test_marked_tests_fail_without_running(row: Row, suite: Suite) -> None:
     assert suite.notes() == []
 
 
-@pytest.mark.slow
 def test_a_cooperative_test_fails_if_its_fixture_applies_the_marker(suite: Suite) -> None:
     said = suite.run(
         options_to_load("pytest-asyncio-cooperative"),
@@ -160,7 +157,6 @@ def test_a_cooperative_test_fails_if_its_fixture_applies_the_marker(suite: Suite
     assert "can't hold 'db' for this test" in said
 
 
-@pytest.mark.slow
 def test_the_suite_detects_an_overlap(suite: Suite) -> None:
     code = SUITE.format(decorator="", define="def", sleep="time.sleep")
     code = code.replace('@pytest.mark.fencedlock("db")', "")
@@ -169,7 +165,6 @@ def test_the_suite_detects_an_overlap(suite: Suite) -> None:
     assert "overlap" in suite.notes()
 
 
-@pytest.mark.slow
 def test_a_forked_test_neither_hides_a_loss_nor_ends_a_shared_fixture(suite: Suite) -> None:
     said = suite.run(
         f"-rfE {options_to_load('pytest-forked')}",

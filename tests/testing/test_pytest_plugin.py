@@ -25,12 +25,8 @@ def postgresql_suite(suite: Suite, server_of: ServerOf) -> Suite:
     return suite
 
 
-def slow(*values: str) -> list[object]:
-    return [pytest.param(each, marks=pytest.mark.slow) for each in values]
-
-
-@pytest.mark.parametrize("options", ["-n2", *slow("-n4", "-n4 --dist=worksteal", "-n0", "")])
-@pytest.mark.expensive(cases=1)
+@pytest.mark.parametrize("options", ["-n2", "-n4", "-n4 --dist=worksteal", "-n0", ""])
+@pytest.mark.expensive(cases=2)
 def test_a_shared_fixture_is_set_up_once_and_torn_down_last(options: str, suite: Suite) -> None:
     said = suite.run(
         options,
@@ -77,7 +73,7 @@ FAILURES = {
     ("failure", "options"),
     [
         ("error", ""),
-        *[pytest.param(failure, "-n2", marks=pytest.mark.slow) for failure in FAILURES],
+        *[(failure, "-n2") for failure in FAILURES],
     ],
 )
 def test_a_rerun_sets_up_a_failed_shared_fixture_again(
@@ -108,7 +104,7 @@ def test_a_rerun_sets_up_a_failed_shared_fixture_again(
     assert suite.notes() == ["up", "down"] * (2 if failure == "value" else 1)
 
 
-@pytest.mark.parametrize("kind", ["shared_fixture", *slow("pytest.fixture(scope='session')")])
+@pytest.mark.parametrize("kind", ["shared_fixture", "pytest.fixture(scope='session')"])
 def test_a_rerun_sets_up_the_failed_dependency_of_a_shared_fixture(kind: str, suite: Suite) -> None:
     said = suite.run(
         "-prerunfailures --reruns=1",
@@ -134,7 +130,6 @@ def test_a_rerun_sets_up_the_failed_dependency_of_a_shared_fixture(kind: str, su
     assert suite.notes() == ["try", "try", "migrate"]
 
 
-@pytest.mark.slow
 def test_a_timeout_cancels_the_setup_of_an_async_shared_fixture(suite: Suite) -> None:
     said = suite.run(
         "-prerunfailures --reruns=1 -ptimeout --timeout=600",
@@ -156,7 +151,6 @@ def test_a_timeout_cancels_the_setup_of_an_async_shared_fixture(suite: Suite) ->
     assert suite.notes() == ["try", "try"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("end", "outcome"), [("skip", "skipped"), ("fail", "error")])
 def test_the_next_worker_sets_up_a_shared_fixture_that_failed_or_was_skipped(
     end: str, outcome: str, suite: Suite
@@ -178,7 +172,6 @@ def test_the_next_worker_sets_up_a_shared_fixture_that_failed_or_was_skipped(
     assert suite.notes() == ["try", "try"]
 
 
-@pytest.mark.slow
 def test_shared_permits_and_one_of_work_across_workers(suite: Suite) -> None:
     said = suite.run(
         "-n3 --dist=each",
@@ -207,7 +200,6 @@ def test_shared_permits_and_one_of_work_across_workers(suite: Suite) -> None:
     assert " 30 passed in" in said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["set-up", "test", "teardown"])
 def test_the_run_continues_when_a_worker_is_killed(where: str, suite: Suite) -> None:
     said = suite.run(
@@ -241,7 +233,6 @@ def test_the_run_continues_when_a_worker_is_killed(where: str, suite: Suite) -> 
     print(f"went on after {float(times[place + 1]) - float(times[place]):.2f} s")
 
 
-@pytest.mark.slow
 def test_a_shared_fixture_is_set_up_again_after_its_worker_dies(suite: Suite) -> None:
     said = suite.run(
         "-n2 --dist=each --max-worker-restart=0",
@@ -272,7 +263,6 @@ def test_a_shared_fixture_is_set_up_again_after_its_worker_dies(suite: Suite) ->
     assert "1 failed, 2 passed" in said
 
 
-@pytest.mark.slow
 def test_runs_on_two_hosts_share_locks_and_fixtures(suite: Suite) -> None:
     elsewhere = ("unshare", "--net", "--pid", "--fork", "--mount-proc")
     if subprocess.run(" ".join((*elsewhere, "true")), shell=True).returncode:
@@ -297,7 +287,6 @@ def test_runs_on_two_hosts_share_locks_and_fixtures(suite: Suite) -> None:
     assert suite.notes() == ["up"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "-n1"])
 def test_a_finished_run_says_that_it_waits_for_another_run_with_its_id(
     options: str, suite: Suite, capfd: pytest.CaptureFixture[str]
@@ -321,7 +310,6 @@ def test_a_finished_run_says_that_it_waits_for_another_run_with_its_id(
     assert capfd.readouterr().err.count("runs with the run id '7' have finished") == 1
 
 
-@pytest.mark.slow
 def test_a_worker_waits_silently_for_the_workers_of_its_own_run(
     suite: Suite, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -339,7 +327,6 @@ def test_a_worker_waits_silently_for_the_workers_of_its_own_run(
     assert "waiting" not in capfd.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["-n2 -x", "-n2", ""])
 def test_a_run_that_ends_early_tears_down_shared_fixtures(options: str, suite: Suite) -> None:
     suite.write("""
@@ -363,7 +350,6 @@ def test_a_run_that_ends_early_tears_down_shared_fixtures(options: str, suite: S
     assert suite.notes()[-1] == "down"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "options"),
     [
@@ -399,8 +385,7 @@ def test_all_workers_stop_if_a_shared_fixtures_worker_stops_early(
     assert suite.notes() == ["down"]
 
 
-@pytest.mark.smoke
-@pytest.mark.parametrize("options", ["-n2 --dist=loadscope", *slow("-n2", "-n3 --dist=each")])
+@pytest.mark.parametrize("options", ["-n2 --dist=loadscope", "-n2", "-n3 --dist=each"])
 def test_a_mark_covers_the_set_up_and_teardown_of_its_class(options: str, suite: Suite) -> None:
     said = suite.run(
         options,
@@ -462,7 +447,6 @@ def test_a_module_mark_locks_across_tests_only_with_a_module_fixture(
     assert len(set(suite.notes())) == holds
 
 
-@pytest.mark.slow
 def test_the_plugin_works_with_timeout_asyncio_reruns_and_freezegun(suite: Suite) -> None:
     said = suite.run(
         "-n2 --dist=each -ptimeout -pasyncio -prerunfailures",
@@ -499,7 +483,6 @@ def test_the_plugin_works_with_timeout_asyncio_reruns_and_freezegun(suite: Suite
     assert suite.notes() == ["up"]
 
 
-@pytest.mark.slow
 def test_a_timeout_names_the_holding_test_and_misuse_is_reported(suite: Suite) -> None:
     suite.write("""
         @pytest.mark.fencedlock("db")
@@ -526,7 +509,6 @@ def test_a_timeout_names_the_holding_test_and_misuse_is_reported(suite: Suite) -
     assert "fencedlock() got an unexpected keyword argument 'permit'" in said
 
 
-@pytest.mark.slow
 def test_fencedlock_client_is_the_default_in_tests_and_subprocesses(suite: Suite) -> None:
     said = suite.run(
         "",
@@ -548,7 +530,6 @@ def test_fencedlock_client_is_the_default_in_tests_and_subprocesses(suite: Suite
     assert "for the same pool, one_of('db')" in said
 
 
-@pytest.mark.slow
 def test_only_the_first_test_waits_for_an_unreachable_server(suite: Suite) -> None:
     """If every test waited, the run would exceed the timeout of this test."""
     said = suite.run(
@@ -581,7 +562,6 @@ def test_the_error_suggests_fencedlock_url_if_no_server_can_start(suite: Suite) 
     assert said.count("another lock server, pass --fencedlock-url=URL") >= 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "test",
     [
@@ -601,7 +581,6 @@ def test_the_plugin_works_on_postgresql(
     test(postgresql_suite)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server_kind", ["quorum"])
 def test_a_quorum_rejects_only_shared_permits_and_one_of(suite: Suite, backend: LockServer) -> None:
     url = backend.url
@@ -643,7 +622,7 @@ WITH_CLIENT = "def test_it(fencedlock_client): pass"
         ("", WITH_CLIENT, True),
         ("--fencedlock-url=memory://", WITH_CLIENT, False),
         ("--fencedlock-url=embedded://", WITH_CLIENT, False),
-        pytest.param("-n1", MARKED, True, marks=pytest.mark.slow),
+        ("-n1", MARKED, True),
         ("", "def test_it(): pass", False),
     ],
     ids=["client", "chosen", "default chosen", "xdist", "unused"],
@@ -659,7 +638,6 @@ def test_the_plugin_reports_an_ignored_fencedlock_url_variable(
     assert "S3cret" not in said
 
 
-@pytest.mark.slow
 def test_a_marked_test_says_for_whom_it_waits(suite, capfd):
     suite.write("""
         @pytest.mark.fencedlock("db")

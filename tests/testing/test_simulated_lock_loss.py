@@ -4,17 +4,15 @@ import pytest
 
 import fencedlock
 from fencedlock.testing import hold_elsewhere, lose
-from tests.support.any_server import SLOW_POSTGRESQL18
 from tests.support.fixture_types import Connect
 from tests.support.servers import LockServer
 
 
-@pytest.fixture(params=["valkey", "etcd35", "memory", SLOW_POSTGRESQL18])
+@pytest.fixture(params=["valkey", "etcd35", "memory", "postgresql18"])
 def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.mark.smoke
 def test_lose_calls_on_lost_and_hold_elsewhere_blocks_acquire(
     backend: LockServer, connect: Connect, name: str
 ) -> None:
@@ -33,7 +31,6 @@ def test_lose_calls_on_lost_and_hold_elsewhere_blocks_acquire(
             lose(name)
 
 
-@pytest.mark.smoke
 def test_hold_elsewhere_and_lose_accept_other_lock_types(
     client: fencedlock.Client, name: str
 ) -> None:

@@ -126,15 +126,11 @@ def short_call(how: str, actor: Actor, name: str) -> Callable[[], object]:
 CALLS = [
     ("thread", "acquire"),
     ("task", "acquire"),
-    pytest.param("thread", "ping", marks=pytest.mark.slow),
-    pytest.param("task", "locked", marks=pytest.mark.slow),
+    ("thread", "ping"),
+    ("task", "locked"),
 ]
 
-FAULTS = [
-    pytest.param(kind, fault, marks=[pytest.mark.slow] if fault == "TLS" else [])
-    for kind in URLS
-    for fault in REASONS[family_of(kind)]
-]
+FAULTS = [(kind, fault) for kind in URLS for fault in REASONS[family_of(kind)]]
 
 
 @pytest.mark.parametrize(("world", "how"), CALLS)

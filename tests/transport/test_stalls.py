@@ -26,7 +26,7 @@ from fencedlock._transport.stalls import (
     Stalls,
 )
 from tests.runtime.stalling_process import TIMEOUT_SECONDS
-from tests.support.any_server import any_kind_of, for_release
+from tests.support.any_server import any_kind_of
 from tests.support.programs import Program
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
@@ -36,7 +36,7 @@ FAMILIES = ["redis", "etcd", "postgresql"]
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGSTOP")
 class TestPauseDuringRequests:
-    @pytest.fixture(params=[*FAMILIES, *for_release("quorum")])
+    @pytest.fixture(params=[*FAMILIES, "quorum"])
     def server(
         self, request: pytest.FixtureRequest, own_server: Callable[..., LockServer]
     ) -> LockServer:
@@ -128,12 +128,10 @@ class TestExplanation:
         assert ("overloaded" in text) is blames_process
         assert has_reason(error, "stall") is not is_outage
 
-    @pytest.mark.smoke
     @pytest.mark.parametrize("load", [Load(True, 1.0, 2), Load(True, 1.0, 200)])
     def test_a_greenlet_is_a_possible_cause_of_a_pause(self, load: Load) -> None:
         assert "greenlet" in str(Pause(3, 0, load))
 
-    @pytest.mark.smoke
     def test_a_pause_explains_a_timeout_but_no_other_error(self) -> None:
         stalls = Stalls()
         stalls.heartbeat_sleeps(-3)
@@ -142,7 +140,6 @@ class TestExplanation:
         refused = BackendUnavailableError("refused")
         assert self.explained(stalls, refused, Server.UNKNOWN) == "refused"
 
-    @pytest.mark.smoke
     def test_a_pause_does_not_hide_an_outage_that_began_earlier(self) -> None:
         stalls = Stalls()
         stalls.heartbeat_sleeps(-3)

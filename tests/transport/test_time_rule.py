@@ -87,7 +87,6 @@ def test_a_queued_call_outlasts_the_grace_only_if_it_waits_for_the_cpu(
     assert Caller(process, monkeypatch).wait() == pytest.approx(late_seconds, abs=0.11)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("process", "is_blamed"), [(Process(other_cores=1), False), (Process(own_cores=1), True)]
 )

@@ -38,7 +38,6 @@ def test_the_template_of_a_release_gives_the_bytes_of_its_builder(name, texts, n
     assert serialize(lock._usual_release, texts, numbers) == built
 
 
-@pytest.mark.smoke
 @settings(deadline=None, derandomize=True)
 @given(st.lists(st.tuples(TEXTS, TEXTS, NUMBERS), min_size=1, max_size=4))
 def test_nested_transactions_have_the_bytes_that_protobuf_gives_them(writes):
@@ -71,7 +70,6 @@ def test_a_usual_release_is_the_general_release(backend: EtcdServer, connect: Co
     assert [usual == general for usual, general in pairs] == [True] * len(locks)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("state", ["idle", "abandoned", "raised", "busy"])
 def test_only_the_grant_of_an_idle_lock_is_read_without_its_queue(
     state: str, backend: EtcdServer, connect: Connect, name: str

@@ -41,7 +41,6 @@ def test_a_delayed_reader_gets_a_higher_token_than_an_intervening_writer(
     assert visit(ours.read).value > written[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
 def test_a_slow_client_does_not_starve(
     kind: str, etcd_server: EtcdServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch

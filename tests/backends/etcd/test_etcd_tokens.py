@@ -40,7 +40,6 @@ def test_acquire_raises_if_the_revision_has_decreased(
         assert int(token) > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["RLock", "Semaphore", "MultiLock"])
 def test_the_last_token_is_not_reissued_after_etcd_loses_its_data(
     kind: str, start: NewEtcd, connect: Connect, tmp_path: Path

@@ -118,7 +118,6 @@ def test_a_busy_or_lost_lock_affects_only_its_own_task(
     assert sizes == [3, 2]
 
 
-@pytest.mark.smoke
 def test_a_cancelled_task_leaves_neither_a_lock_nor_a_cutoff(
     crowd: Crowd, backend: EtcdServer, patient: Connect
 ):
@@ -169,7 +168,6 @@ def test_the_grants_of_a_blocked_loop_expire(backend: EtcdServer, connect: Conne
         asyncio.run(main())
 
 
-@pytest.mark.smoke
 def test_a_group_whose_thread_could_not_start_is_never_sent(
     crowd: Crowd, backend: EtcdServer, sizes: list[int], monkeypatch: pytest.MonkeyPatch
 ):
@@ -192,7 +190,6 @@ def test_a_group_whose_thread_could_not_start_is_never_sent(
     assert [backend.leftovers(each) for each in crowd.names] == [set()] * 3
 
 
-@pytest.mark.smoke
 def test_the_tasks_of_a_refused_group_go_alone(start: NewEtcd, patient: Connect, sizes: list[int]):
     crowd = Crowd(patient(start(max_txn_ops="16").url), "x", 20)
 
@@ -204,7 +201,6 @@ def test_the_tasks_of_a_refused_group_go_alone(start: NewEtcd, patient: Connect,
     assert not any(crowd.held())
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("fate", [LOSE_REPLY_AND_CUT, HOLD_AND_CUT])
 def test_a_group_without_a_response_may_have_been_executed(
     fate: str, wire: EtcdProxy, patient: Connect, name: str

@@ -60,7 +60,6 @@ def test_two_names_never_share_a_key_and_prefixes_are_kept(one: str, two: str) -
     assert start <= lock_keys("ns", one + two).queue < after(start)
 
 
-@pytest.mark.smoke
 @given(values)
 def test_an_entry_value_round_trips(value: EntryValue) -> None:
     assert read_value(value.encode()) == value
@@ -108,7 +107,6 @@ def test_raising_the_floor_changes_only_later_tokens(additions: list[int], revis
     assert [token for _, token in tokens] == sorted({token for _, token in tokens})
 
 
-@pytest.mark.smoke
 def test_a_malformed_floor_is_an_error() -> None:
     with pytest.raises(BackendError, match="has a value that fencedlock did not write"):
         FloorHistory.read(SimpleNamespace(key=b"k", value=b"1 x", mod_revision=1))

@@ -22,8 +22,6 @@ from tests.support.programs import ROOT
 from tests.support.waiting import eventually, queue_up, reaches
 from tests.tools.faults.tasks import Loop
 
-pytestmark = pytest.mark.slow
-
 PATIENT = {"ttl": 3600, "socket_timeout": 60}
 
 
@@ -191,7 +189,6 @@ def test_tries_do_not_wait_in_turn_for_the_commit_of_another_client(
     assert {type(call.exception()) for call in calls} == {fencedlock.BackendUnavailableError}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "task"])
 @pytest.mark.parametrize("block", ["LOCK fencedlock.locks", "TABLE fencedlock.locks FOR UPDATE"])
 def test_a_crowd_waits_for_another_session_longer_than_the_outage_timeout(

@@ -18,8 +18,6 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.proxy import HOLD
 from tests.support.waiting import eventually, is_free, queue_up, reaches
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("synchronous_commit", ["on", "off"])
 def test_a_crash_loses_no_grant_renewal_or_release(

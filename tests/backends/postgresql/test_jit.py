@@ -15,7 +15,6 @@ from tests.support.waiting import eventually, reaches
 COMPILED = "SELECT query FROM pg_stat_statements WHERE jit_functions > 0"
 
 
-@pytest.mark.slow
 def test_no_statement_is_compiled(own_server, connect):
     primary = own_server(
         "postgresql",

@@ -39,7 +39,6 @@ def state_of_sessions(database: Database) -> list[Any]:
     return state
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("round_robin", "size"), [("0", "10"), ("1", "2")])
 def test_no_state_is_left_in_the_sessions_of_a_busy_pooler(
     round_robin: str, size: str, own_server: Callable[..., PgBouncerServer], connect: Connect
@@ -61,7 +60,6 @@ def test_no_state_is_left_in_the_sessions_of_a_busy_pooler(
         assert state_of_sessions(database) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "is_notified"),
     [
@@ -102,7 +100,6 @@ def test_waiters_are_notified_if_listen_works_and_poll_otherwise(
     assert waiter.answer()
 
 
-@pytest.mark.slow
 def test_holders_and_waiters_survive_a_pgbouncer_restart(
     own_server: Callable[..., PgBouncerServer], connect: Connect, contender: NewContender
 ) -> None:

@@ -16,8 +16,6 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_drivers import done, each_driver, opened
 from tests.support.postgresql_servers import PgpoolServer, PostgreSQLLockServer
 
-pytestmark = pytest.mark.slow
-
 UNSAFE = {
     "failover_on_backend_shutdown": "on",
     "disable_load_balance_on_write": "off",

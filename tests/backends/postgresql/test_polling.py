@@ -142,7 +142,6 @@ def test_a_late_response_for_a_cancelled_waiter_does_not_stop_the_next_from_poll
         assert waiting.result()
 
 
-@pytest.mark.slow
 def test_many_tasks_keep_their_order_on_a_slow_link(
     postgresql: PostgreSQLLockServer, link: PostgreSQLProxy, connect: Connect, name: str
 ) -> None:
@@ -170,7 +169,6 @@ def test_many_tasks_keep_their_order_on_a_slow_link(
     assert served == list(range(65))
 
 
-@pytest.mark.slow
 def test_the_waiters_of_many_locks_keep_their_turns_on_a_slow_link(
     postgresql: PostgreSQLLockServer, link: PostgreSQLProxy, connect: Connect, name: str
 ) -> None:

@@ -12,8 +12,6 @@ from fencedlock._cli.main import main
 from tests.backends.postgresql.databases import Database, NewDatabase, NewPostgreSQL
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.slow
-
 
 def findings(url: str, capfd: pytest.CaptureFixture[str]) -> str:
     main(["doctor", "--json", "--url", url])

@@ -51,7 +51,6 @@ def test_the_listener_reconnects(
     assert waiter.answer()
 
 
-@pytest.mark.slow
 def test_holders_and_waiters_survive_idle_session_timeout(
     new_database: NewDatabase, connect: Connect, contender: NewContender
 ) -> None:
@@ -68,7 +67,6 @@ def test_holders_and_waiters_survive_idle_session_timeout(
     assert waiter.answer()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
 def test_a_killed_first_waiter_is_skipped(
     kind: str, new_database: NewDatabase, connect: Connect, contender: NewContender
@@ -84,7 +82,6 @@ def test_a_killed_first_waiter_is_skipped(
     assert not second.ask("abandoned", "x")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
 def test_waiters_get_the_lock_in_the_order_of_their_arrival(
     kind: str, new_database: NewDatabase, connect: Connect

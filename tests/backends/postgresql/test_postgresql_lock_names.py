@@ -16,7 +16,7 @@ ODD_NAMES = [
 
 @pytest.mark.parametrize(
     "encoding",
-    ["UTF8", *(pytest.param(each, marks=pytest.mark.slow) for each in ("LATIN1", "SQL_ASCII"))],
+    ["UTF8", "LATIN1", "SQL_ASCII"],
 )
 def test_names_with_special_characters_are_distinct_locks(
     encoding: str, new_database: NewDatabase, connect: Connect

@@ -15,8 +15,6 @@ from tests.support.postgresql_servers import any_postgresql
 from tests.support.servers import LockServer
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.slow
-
 NewSession = Callable[[], Any]
 
 

@@ -11,8 +11,6 @@ from tests.support.postgresql_servers import PgBouncerServer
 from tests.support.promotions import FOREVER, fail_over, stall
 from tests.support.waiting import eventually, reaches
 
-pytestmark = pytest.mark.slow
-
 ROLES = list(CONFLICTING_ROLE)
 """Each test uses all of them, each with its own name, because a failover is slow."""
 

@@ -3,14 +3,11 @@
 import time
 from contextlib import closing
 
-import pytest
-
 import fencedlock
 from tests.backends.postgresql.databases import Database
 from tests.support.fixture_types import Connect
 
 
-@pytest.mark.slow
 def test_renewing_many_long_leases_does_not_starve_a_short_lease(
     database: Database, connect: Connect
 ) -> None:

@@ -13,8 +13,6 @@ from tests.support.fixture_types import Connect, NewContender
 from tests.support.postgresql_servers import PostgreSQLLockServer, PostgreSQLProxy
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def link(postgresql: PostgreSQLLockServer) -> Iterator[PostgreSQLProxy]:

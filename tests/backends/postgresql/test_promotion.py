@@ -15,9 +15,6 @@ from tests.support.postgresql_servers import PgBouncerServer
 from tests.support.promotions import FOREVER, catch_up, fail_over, promoted_after_a_crash, stall
 from tests.support.waiting import eventually, queue_up, reaches
 
-pytestmark = pytest.mark.slow
-
-
 PAUSED = "was promoted and may have forgotten held locks"
 
 
@@ -273,4 +270,13 @@ def test_an_expired_permit_with_a_long_lease_is_free_after_the_pause(start, conn
     stall(primary, standby)
     fail_over(primary, standby)
     job = fencedlock.limited("x", 1, busy="skip", client=connect(standby.url, ttl=1))
-    assert job(lambda: "ran")() == "ran"
+
+    def results_after_the_pause():
+        try:
+            return [job(lambda: "ran")()]
+        except fencedlock.BackendUnavailableError as error:
+            if PAUSED not in str(error):
+                raise
+            return []
+
+    assert eventually(results_after_the_pause) == ["ran"]  # It is never skipped.

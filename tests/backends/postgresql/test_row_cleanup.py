@@ -31,7 +31,6 @@ def test_only_idle_names_are_removed(database: Database, connect: Connect) -> No
     assert names(database) == {"lifted", "held", "newer"}
 
 
-@pytest.mark.slow
 def test_a_row_is_kept_while_it_has_a_waiter_or_a_checked_transaction(
     database: Database, connect: Connect, contender: NewContender
 ) -> None:
@@ -56,7 +55,6 @@ def test_a_row_is_kept_while_it_has_a_waiter_or_a_checked_transaction(
     assert not database.sql("SELECT claim FROM fencedlock.waiters")
 
 
-@pytest.mark.slow
 def test_the_table_stays_small_with_names_that_are_used_once(
     database: Database, connect: Connect
 ) -> None:
@@ -108,7 +106,6 @@ def test_shared_and_kept_locks_are_removed_ten_minutes_after_they_become_free(
     assert names_after(71) == set()
 
 
-@pytest.mark.slow
 def test_the_token_of_a_removed_name_rises_even_if_the_clock_is_behind(
     database: Database, connect: Connect
 ) -> None:
@@ -121,7 +118,6 @@ def test_the_token_of_a_removed_name_rises_even_if_the_clock_is_behind(
     assert int(visit(fencedlock.RLock("x", client=connect(database.url())))) > int(token) + HOUR_US
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_same_client", [False, True])
 def test_idle_names_are_still_removed_after_the_clock_was_ahead(
     is_same_client: bool, database: Database, connect: Connect
@@ -141,7 +137,6 @@ def test_idle_names_are_still_removed_after_the_clock_was_ahead(
     assert visit(fencedlock.RLock("idle", client=connect(database.url()))) > token
 
 
-@pytest.mark.slow
 def test_a_busy_name_gets_new_rows_and_keeps_its_waiters(
     database: Database, connect: Connect, contender: NewContender
 ) -> None:

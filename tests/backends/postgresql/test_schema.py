@@ -40,7 +40,6 @@ for url in sys.argv[1:]:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["direct", "pgbouncer", "two roles", "serializable"])
 def test_many_processes_start_on_an_empty_database(case: str, new_database: NewDatabase) -> None:
     database = new_database("pgbouncer" if case == "pgbouncer" else "direct")
@@ -85,7 +84,7 @@ def grants_in_error(client: fencedlock.Client, words: str) -> str:
     return message[message.index("GRANT ") :]
 
 
-@pytest.mark.parametrize("is_hardened", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_hardened", [False, True])
 def test_a_permission_error_lists_the_required_grants(
     is_hardened: bool, database: Database, connect: Connect, contender: NewContender
 ) -> None:
@@ -101,14 +100,12 @@ def test_a_permission_error_lists_the_required_grants(
     exercise(client, contender)
 
 
-@pytest.mark.slow
 def test_a_role_needs_only_a_schema_of_its_own(database: Database, connect: Connect) -> None:
     role = database.new_role()
     database.sql(f"CREATE SCHEMA fencedlock AUTHORIZATION {role}")
     assert visit(fencedlock.RLock("x", client=connect(database.url(role))))
 
 
-@pytest.mark.slow
 def test_a_release_is_retried_until_privileges_are_restored(
     database: Database, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -133,7 +130,6 @@ def test_the_migration_can_run_again_while_a_lock_is_held(
         assert client.inspect("x").token_number == int(token)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "harm",
     [
@@ -161,7 +157,6 @@ def test_tokens_keep_rising_when_the_data_is_removed_under_running_clients(
     exercise(client, contender, "y")
 
 
-@pytest.mark.slow
 def test_tokens_keep_rising_after_a_restart_without_data(
     start: NewPostgreSQL, connect: Connect
 ) -> None:
@@ -177,7 +172,6 @@ def test_tokens_keep_rising_after_a_restart_without_data(
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "setting"),
     [
@@ -252,7 +246,6 @@ END $$
 """Shadows nearly all built-in functions and operators, and some types and views."""
 
 
-@pytest.mark.slow
 def test_no_object_is_taken_from_the_search_path(
     database: Database, connect: Connect, contender: NewContender, capfd: pytest.CaptureFixture[str]
 ) -> None:

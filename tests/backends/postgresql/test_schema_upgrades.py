@@ -91,7 +91,6 @@ def test_a_migration_takes_only_the_weakest_lock_on_tables_and_views(
         assert locked.fetchall() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgresql18", "postgresql"])
 def test_locks_work_during_a_long_migration(
     kind: str, new_database: NewDatabase, connect: Connect
@@ -105,7 +104,6 @@ def test_locks_work_during_a_long_migration(
     assert database.sql(IS_UPGRADED) == [True]
 
 
-@pytest.mark.slow
 def test_locks_work_while_a_newer_client_installs_its_functions(
     database: Database, connect: Connect, tmp_path: Path
 ) -> None:
@@ -122,7 +120,6 @@ def test_locks_work_while_a_newer_client_installs_its_functions(
     assert database.sql(f"{IS_UPGRADED} AND proname <> 'acquire_v1'") == [True]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
 def test_older_sql_that_overlaps_the_upgrade_does_not_undo_it(
     level: str, database: Database

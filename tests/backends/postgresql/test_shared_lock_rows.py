@@ -111,7 +111,6 @@ KINDS: dict[str, list[tuple[int | None, int]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kinds", KINDS)
 def test_the_lock_row_matches_the_holder_rows_after_random_operations(
     kinds: str, calls: Calls, database: Database
@@ -224,7 +223,6 @@ def test_a_step_of_the_clock_neither_lowers_tokens_nor_prolongs_a_lease(
     assert int(reply[2]) > int(grant)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["semaphore", "rwlock"])
 def test_one_request_ends_thousands_of_expired_holds(kind: str, start: NewPostgreSQL) -> None:
     """There are more holds than PostgreSQL's shared lock table has entries."""
@@ -283,7 +281,6 @@ def test_a_repeated_durable_release_returns_the_waiter_to_notify(
 # --- crashes and failovers
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["permit", "reader"])
 def test_a_crash_loses_no_grant_renewal_or_release(
     kind: str, start: NewPostgreSQL, connect: Connect
@@ -315,7 +312,6 @@ def test_a_crash_loses_no_grant_renewal_or_release(
         eventually(lambda left=holders_left: len(client.inspect("x").holders) == left)  # type: ignore[misc]
 
 
-@pytest.mark.slow
 def test_a_release_that_wakes_a_waiter_survives_a_crash(
     start: NewPostgreSQL, connect: Connect
 ) -> None:
@@ -332,7 +328,6 @@ def test_a_release_that_wakes_a_waiter_survives_a_crash(
     eventually(lambda: not client.inspect("x").holders)
 
 
-@pytest.mark.slow
 def test_a_synchronous_standby_takes_over_with_the_holders_and_their_waiters(
     start: NewPostgreSQL, connect: Connect
 ) -> None:

@@ -47,7 +47,7 @@ def as_rider(case, *, in_set, is_durable):
     return Case(case.preparation, f"{call} FROM fencedlock.{carrier} AS carrier")
 
 
-@pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("step", [7, 1])
 @pytest.mark.parametrize("is_durable", [False, True])
 @pytest.mark.parametrize("now_us", [NOW_US, NOW_US + 1], ids=["in time", "late"])
 def test_a_set_matches_single_riders(own_server, step, is_durable, now_us):
@@ -91,7 +91,6 @@ def test_a_set_grants_nothing_past_a_checked_transaction(service):
         assert results(service.together(*tries)) == [True, True, True, False]
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(("limit", "runs_beside_another"), [(None, True), (3, False)])
 def test_only_a_busy_process_without_a_limit_gets_a_further_connection(
     limit, runs_beside_another, new_service, monkeypatch
@@ -108,7 +107,6 @@ def test_only_a_busy_process_without_a_limit_gets_a_further_connection(
     assert len(pool_of(service.client)._connections()) == (3 if runs_beside_another else 1)
 
 
-@pytest.mark.smoke
 def test_a_busy_process_leaves_a_connection_for_renewals_if_the_server_has_no_more(
     new_service, monkeypatch
 ):

@@ -197,7 +197,6 @@ def crash_one_process(server: PostgreSQLLockServer) -> None:
     eventually(lambda: not psutil.pid_exists(old) and writer())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [crash, crash_one_process])
 @pytest.mark.parametrize("kind", ["direct", "pgbouncer"])
 def test_a_release_that_a_crash_has_undone_is_repeated(
@@ -219,7 +218,6 @@ def test_a_release_that_a_crash_has_undone_is_repeated(
     eventually(lambda: not pending(client))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "failover"])
 def test_an_undone_release_is_repeated_within_two_seconds(
     fault: str, start: NewPostgreSQL, connect: Connect, resume: Callable[[], None]
@@ -248,7 +246,6 @@ def test_an_undone_release_is_repeated_within_two_seconds(
         client.close()
 
 
-@pytest.mark.slow
 def test_a_release_on_an_old_primary_is_repeated_on_the_new_one(
     start: NewPostgreSQL, connect: Connect
 ) -> None:
@@ -260,7 +257,6 @@ def test_a_release_on_an_old_primary_is_repeated_on_the_new_one(
     assert_released(connect(new.url))
 
 
-@pytest.mark.slow
 def test_the_release_of_a_task_is_repeated_after_its_loop_has_ended(
     start: NewPostgreSQL, connect: Connect, resume: Callable[[], None]
 ) -> None:
@@ -278,7 +274,6 @@ def test_the_release_of_a_task_is_repeated_after_its_loop_has_ended(
     assert_released(client)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("resume")
 def test_close_repeats_a_retried_release_that_a_crash_has_undone(
     start: NewPostgreSQL, connect: Connect
@@ -299,7 +294,6 @@ def test_close_repeats_a_retried_release_that_a_crash_has_undone(
     assert not held(server)
 
 
-@pytest.mark.slow
 def test_a_release_is_forgotten_when_its_lease_would_have_ended(
     start: NewPostgreSQL, connect: Connect, resume: Callable[[], None]
 ) -> None:
@@ -337,7 +331,6 @@ def use():
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_the_releases_of_a_process_are_durable_when_it_has_exited(
     ending: str, start: NewPostgreSQL, connect: Connect

@@ -49,7 +49,6 @@ def clocked(short_folder: Path, tmp_path: Path) -> Iterator[_Clocked]:
     server.kill()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lease", ["as granted", "renewed for longer", "nested"])
 @pytest.mark.parametrize("first", ["step", "crash", "step and renewal"])
 def test_a_dead_holders_lease_expires_after_the_clock_is_set_back(
@@ -84,7 +83,6 @@ def test_a_dead_holders_lease_expires_after_the_clock_is_set_back(
     waiter.ask("release", "x")
 
 
-@pytest.mark.slow
 def test_a_holder_keeps_a_contended_lock_after_the_clock_is_set_back(
     clocked: _Clocked, connect: Connect, contender: NewContender
 ) -> None:

@@ -24,7 +24,6 @@ def endless_head_start(monkeypatch):
     monkeypatch.setattr(survey, "HEAD_START_SECONDS", FOREVER)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("endless_head_start")
 @pytest.mark.parametrize("kind", ["valkey", "sentinel", "cluster"])
 def test_a_new_client_that_has_met_an_outage_leaves_a_head_start(kind, own_server, connect):
@@ -50,7 +49,6 @@ def is_served(client):
         return False
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("endless_head_start")
 def test_the_head_start_follows_the_time_in_which_a_cluster_is_down(own_server, connect):
     cluster = own_server("cluster", **KEEPS_DATA)
@@ -69,11 +67,13 @@ def test_the_head_start_follows_the_time_in_which_a_cluster_is_down(own_server, 
 
 
 @pytest.mark.usefixtures("endless_head_start")
-def test_an_outage_of_the_network_causes_no_head_start(own_server, proxy, connect):
+def test_an_outage_of_the_network_causes_no_head_start(own_server, proxy, connect, monkeypatch):
     server = own_server()
     link = proxy(server)
     client = connect(link.url, ttl=5 * FOREVER)
-    client.ping()
+    with monkeypatch.context() as patch:  # No server gets old enough for an endless head start.
+        patch.setattr(survey, "_seconds_of_service", lambda _info: FOREVER)
+        client.ping()
     link.switch(free_port())
     link.cut()
     assert not reaches(client)
@@ -81,14 +81,12 @@ def test_an_outage_of_the_network_causes_no_head_start(own_server, proxy, connec
     assert fencedlock.Lock("x", client=client).acquire()
 
 
-@pytest.mark.head_start
 @pytest.mark.usefixtures("endless_head_start")
 def test_a_caller_leaves_as_much_of_the_head_start_as_its_timeout_allows(own_server, connect):
     lock = fencedlock.Lock("x", client=connect(own_server().url, ttl=5 * FOREVER))
     assert seconds_of(lambda: lock.acquire(timeout=2)) >= 1.4
 
 
-@pytest.mark.head_start
 def test_a_skipping_call_that_is_no_job_leaves_the_head_start(own_server, connect):
     began = time.monotonic()
     job = fencedlock.exclusive("x", busy="skip", client=connect(own_server().url))(lambda: "ran")
@@ -96,8 +94,6 @@ def test_a_skipping_call_that_is_no_job_leaves_the_head_start(own_server, connec
     assert time.monotonic() - began > 2
 
 
-@pytest.mark.head_start
-@pytest.mark.slow
 def test_the_head_start_on_a_new_node_begins_when_the_node_serves(own_server, connect):
     cluster = own_server("cluster")
     began = time.monotonic()
@@ -108,7 +104,6 @@ def test_the_head_start_on_a_new_node_begins_when_the_node_serves(own_server, co
     assert time.monotonic() - began > 4
 
 
-@pytest.mark.head_start
 def test_a_new_client_leaves_a_new_server_to_the_holders_for_two_seconds(own_server, connect):
     began = time.monotonic()
     server = own_server()
@@ -116,8 +111,6 @@ def test_a_new_client_leaves_a_new_server_to_the_holders_for_two_seconds(own_ser
     assert time.monotonic() - began > 2
 
 
-@pytest.mark.smoke
-@pytest.mark.head_start
 @pytest.mark.parametrize("caller", ["try", "quarantine=0", "embedded"])
 def test_some_callers_do_not_wait_for_a_new_server(caller, own_server, connect, monkeypatch):
     monkeypatch.setattr(survey, "HEAD_START_SECONDS", 1000)

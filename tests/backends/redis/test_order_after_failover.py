@@ -18,8 +18,6 @@ from tests.support.fixture_types import Connect, NewProxy
 from tests.support.servers import SentinelService, replicate_in_cluster, wait_for_replicas
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.slow
-
 RECONNECT_SECONDS = 1.0
 """How long a disconnected waiter keeps its turn: see queue.lua."""
 

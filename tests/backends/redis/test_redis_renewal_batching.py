@@ -30,7 +30,7 @@ def test_renewals_due_at_about_the_same_time_are_batched(
         lock.release()
 
 
-@pytest.mark.parametrize("kind", ["valkey", pytest.param("cluster", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["valkey", "cluster"])
 def test_a_batch_loads_all_its_scripts_into_a_new_server(
     kind: str, own_server: Callable[..., Any], connect: Connect
 ) -> None:

@@ -93,7 +93,7 @@ def test_the_doctor_reports_each_unsafe_or_unreadable_setting(
         assert words in warning
 
 
-@pytest.mark.parametrize("kind", ["quorum", pytest.param("cluster", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["quorum", "cluster"])
 def test_the_doctor_names_each_server(kind: str, own_server: NewRedis, connect: Connect) -> None:
     server = own_server(kind, save="3600 1", **CACHE)
     warnings = doctor_warnings(connect(user(server, "-config", "-persist")))

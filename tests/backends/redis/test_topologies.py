@@ -20,8 +20,6 @@ from tests.support.fixture_types import Connect
 from tests.support.servers import RedisServer, free_port, start_server, wait_for
 from tests.support.tls_servers import TLSServers
 
-pytestmark = pytest.mark.slow
-
 LOOPBACK = "127.0.0.1"
 
 

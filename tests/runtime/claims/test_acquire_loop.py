@@ -200,7 +200,6 @@ def test_a_blocking_acquire_joins_the_queue_after_a_busy_response(begin: Begin) 
     assert begin(timeout=8).step(0, Busy()) == Send(join=True, timeout_at=8)
 
 
-@pytest.mark.smoke
 def test_a_claim_with_a_lost_request_may_exist_despite_a_busy_response(begin: Begin) -> None:
     driver = begin(timeout=0)
     driver.claim.backend_state = types.SimpleNamespace(unanswered=True)
@@ -240,7 +239,6 @@ def test_a_notification_ends_the_sleep(begin: Begin) -> None:
     assert driver.end(1) == (6, LEASE_SECONDS, True, True)
 
 
-@pytest.mark.smoke
 def test_a_notification_before_the_response_skips_the_sleep(begin: Begin) -> None:
     driver = begin()
     driver.claim.notified(6, abandoned=False, now=0.0)
@@ -280,7 +278,6 @@ def test_a_claim_dropped_from_the_queue_is_replaced(begin: Begin) -> None:
     assert driver.claim.id != first.id
 
 
-@pytest.mark.smoke
 def test_a_gone_response_to_an_unqueued_claim_raises_backend_error(begin: Begin) -> None:
     with pytest.raises(BackendError, match="unexpectedly reported"):
         begin().step(0, Gone())
@@ -297,7 +294,6 @@ def test_a_grant_that_has_expired_without_a_response_is_not_reported_as_busy(
     assert driver.claim.id != first.id
 
 
-@pytest.mark.smoke
 def test_an_unavailable_server_is_retried_until_the_timeout(begin: Begin) -> None:
     error = BackendUnavailableError("gone")
     driver = begin(timeout=4)
@@ -330,7 +326,6 @@ class TestRequestThatOutlastsTheTimeout:
             driver.step(2.25, BackendUnavailableError("too late"))
         assert driver.state.outage.since
 
-    @pytest.mark.smoke
     def test_it_is_not_repeated_if_a_notification_has_granted_the_lock(
         self, driver: Driver
     ) -> None:
@@ -381,7 +376,6 @@ class TestRequestThatOutlastsTheTimeout:
         with pytest.raises(BackendUnavailableError):
             driver.step(1.75, BackendUnavailableError("late"))
 
-    @pytest.mark.smoke
     def test_a_caller_that_has_stood_still_repeats_it_once(self, begin: Begin) -> None:
         driver = begin(timeout=0.75)
         assert isinstance(driver.step(1000, BackendUnavailableError("late")), Send)
@@ -389,7 +383,6 @@ class TestRequestThatOutlastsTheTimeout:
             driver.step(2000, BackendUnavailableError("late"))
 
 
-@pytest.mark.smoke
 def test_a_slow_server_gets_more_time_for_each_repeat_until_the_usual_timeout(
     begin: Begin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -431,7 +424,6 @@ def test_a_nonblocking_acquire_does_not_retry_an_unavailable_server(begin: Begin
         begin(timeout=0).step(2, BackendUnavailableError("gone"))
 
 
-@pytest.mark.smoke
 def test_acquire_raises_the_error_of_the_last_request_not_cut_short(begin: Begin) -> None:
     driver = begin(timeout=1)
     assert isinstance(driver.step(0, BackendUnavailableError("refused")), Pause)

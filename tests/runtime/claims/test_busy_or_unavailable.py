@@ -13,8 +13,6 @@ from fencedlock._backends.redis.lock import RedisLock
 from tests.support.any_server import any_kind_of
 from tests.support.fixture_types import Connect
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(params=["single", "cluster", "quorum", "etcd", "postgresql"])
 def servers(request: pytest.FixtureRequest, own_server: Callable[..., Any]) -> Any:

@@ -14,8 +14,6 @@ import fencedlock.asyncio
 from fencedlock import BackendUnavailableError
 from tests.support.fixture_types import Connect
 
-pytestmark = pytest.mark.slow
-
 LATE_SECONDS = 15
 
 CALLS: dict[str, Callable[[fencedlock.Client, fencedlock.RLock], object]] = {

@@ -19,7 +19,7 @@ from fencedlock._transport.retries import GRACE_SECONDS
 from tests.support.any_server import any_kind_of
 from tests.support.etcd_servers import EtcdCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.alone]
+pytestmark = pytest.mark.alone
 
 ATTEMPTS = 12
 """A busy machine only makes a call slower, so one attempt within the limit is proof enough."""

@@ -125,7 +125,6 @@ def test_an_idle_connection_that_the_server_closed_is_replaced_at_once(
     lock.release()
 
 
-@pytest.mark.slow
 def test_a_lock_survives_a_quick_restart_with_persistence(
     own_server: NewRedis, connect: Connect, contender: NewContender
 ) -> None:

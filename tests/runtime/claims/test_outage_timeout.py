@@ -69,7 +69,6 @@ def test_outage_timeout_limits_every_kind_of_call(
     assert [each.exception() for each in releases] == [None, None]
 
 
-@pytest.mark.slow
 def test_the_releases_of_many_tasks_time_out_concurrently(
     new_server: NewServer, connect: Connect
 ) -> None:
@@ -102,7 +101,6 @@ def link(family: str, new_server: NewServer, connect: Connect) -> Iterator[tuple
         yield proxy, f"{url}?sslmode=disable" if family == "postgresql" else url
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("world", ["threads", "tasks"])
 def test_a_slow_first_call_does_not_trigger_outage_timeout(
     world: str, link: tuple[Proxy, str], connect: Connect
@@ -122,7 +120,6 @@ def test_a_slow_first_call_does_not_trigger_outage_timeout(
             pass
 
 
-@pytest.mark.slow
 def test_a_held_lock_is_renewed_while_other_calls_time_out(
     link: tuple[Proxy, str], connect: Connect
 ) -> None:

@@ -98,7 +98,6 @@ def test_a_call_that_is_no_job_does_not_wait_for_the_server(trouble, call, own_s
         call(client, is_job=False)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("is_job", [True, False])
 def test_a_job_that_is_running_is_skipped_in_a_pause(is_job, call, own_server, connect, caplog):
     caplog.set_level(logging.INFO, "fencedlock")
@@ -113,7 +112,6 @@ def test_a_job_that_is_running_is_skipped_in_a_pause(is_job, call, own_server, c
     held.release()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("role", "options", "output"),
     [
@@ -136,7 +134,6 @@ def test_a_command_in_a_pause_skips_only_if_it_has_no_room(
     held.release()
 
 
-@pytest.mark.slow
 def test_a_long_ttl_does_not_lengthen_the_pause_of_a_command(own_server, connect):
     server = own_server()
     client = connect(server.url)
@@ -168,7 +165,6 @@ def test_a_long_lease_is_renewed_every_ten_seconds(settings, family, server_of, 
         assert handle_of(lock).record.renewal_seconds == 10
 
 
-@pytest.mark.slow
 def test_a_client_that_has_never_connected_waits_for_its_server(new_server, connect, caplog):
     server = new_server()
     server.kill()
@@ -189,14 +185,12 @@ def test_a_wrong_address_is_logged_once_and_fails_after_the_outage_timeout(call,
     assert caplog.text.count("can't connect") == 1
 
 
-@pytest.mark.slow
 def test_a_command_says_why_it_waits():
     done = run(f"redis://127.0.0.1:{free_port()}?outage_timeout=4", "--no-wait", "-E", "0")
     assert done.returncode == 125
     assert "waiting for the lock server: can't connect" in done.stderr
 
 
-@pytest.mark.slow
 def test_a_job_that_waits_through_an_outage_lets_the_holder_reclaim_first(
     own_server, proxy, connect, caplog
 ):
@@ -217,7 +211,6 @@ def test_a_job_that_waits_through_an_outage_lets_the_holder_reclaim_first(
     held.release()
 
 
-@pytest.mark.smoke
 def test_closing_the_client_ends_the_wait(call, connect, caplog):
     client = connect(f"redis://127.0.0.1:{free_port()}", outage_timeout=FOREVER)
     with ThreadPoolExecutor(1) as thread:
@@ -228,7 +221,6 @@ def test_closing_the_client_ends_the_wait(call, connect, caplog):
             result.result()
 
 
-@pytest.mark.slow
 def test_a_command_in_a_pause_skips_if_a_later_name_is_held(own_server, connect, caplog):
     server = own_server()
     held = hold("lock", connect(server.url, ttl=FOREVER))
@@ -238,13 +230,12 @@ def test_a_command_in_a_pause_skips_if_a_later_name_is_held(own_server, connect,
     held.release()
 
 
-@pytest.mark.smoke
 def test_a_job_sees_its_holder_as_soon_as_the_server_is_back(
     own_server, connect, monkeypatch, caplog
 ):
-    monkeypatch.setattr("fencedlock._backends.redis.durability.survey.HEAD_START_SECONDS", FOREVER)
     server = own_server(**KEEPS_DATA)
     hold("lock", connect(server.url, ttl=FOREVER)).detach()
+    monkeypatch.setattr("fencedlock._backends.redis.durability.survey.HEAD_START_SECONDS", FOREVER)
     server.kill()
     job = scheduled("x", client=connect(server.url, ttl=5 * FOREVER, outage_timeout=FOREVER))
     with ThreadPoolExecutor(1) as thread:
@@ -254,7 +245,6 @@ def test_a_job_sees_its_holder_as_soon_as_the_server_is_back(
         assert result.result() is None
 
 
-@pytest.mark.slow
 def test_a_locked_row_counts_as_an_outage(server_of, connect, name):
     server = server_of("postgresql")
     client = connect(server.url, outage_timeout=1)

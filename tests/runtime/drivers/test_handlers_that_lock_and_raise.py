@@ -119,9 +119,9 @@ def check_each_place(
 @pytest.mark.parametrize("outer_levels", [0, 1])
 @pytest.mark.parametrize(
     "kind",
-    [pytest.param(kind, marks=() if kind == "RLock" else pytest.mark.slow) for kind in STATEMENTS],
+    STATEMENTS,
 )
-@pytest.mark.expensive(cases=2)
+@pytest.mark.expensive(cases=4)
 def test_a_handler_that_acquires_releases_and_raises_leaves_the_depth_unchanged(
     kind: str, outer_levels: int, client: Client, name: str
 ) -> None:

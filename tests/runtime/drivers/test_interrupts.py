@@ -28,7 +28,7 @@ from fencedlock._backends.redis.transport.wire import BoundedSocket
 from fencedlock._core.capabilities import Feature
 from fencedlock._platform.clock import now_seconds
 from fencedlock._platform.interrupts import raised_by_handler
-from tests.support.any_server import SLOW_POSTGRESQL, shared_server
+from tests.support.any_server import shared_server
 from tests.support.first_calls import FIRST_CALLS
 from tests.support.fixture_types import Connect, NewProxy, NewServer, ServerOf
 from tests.support.interrupts import Interrupt, TimeLimit, TimeLimitError
@@ -43,7 +43,7 @@ MAX_PLACES = 5000
 TTL_SECONDS = 20.0
 
 
-@pytest.fixture(params=["redis", "quorum", "etcd", SLOW_POSTGRESQL])
+@pytest.fixture(params=["redis", "quorum", "etcd", "postgresql"])
 def server(
     request: pytest.FixtureRequest,
     server_of: ServerOf,
@@ -190,7 +190,7 @@ CALLS = {
     ],
 )
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.expensive(cases=3)
+@pytest.mark.expensive(cases=10)
 def test_an_interrupt_anywhere_in_a_call_propagates_and_leaks_no_lock(
     call: str, kind: type[BaseException], stage: _Stage, server: LockServer
 ) -> None:
@@ -223,7 +223,6 @@ def test_an_interrupt_anywhere_in_a_call_propagates_and_leaks_no_lock(
     stage.let_go()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 @pytest.mark.parametrize("is_busy", [False, True], ids=["free", "busy"])
 def test_an_interrupt_anywhere_in_a_multilock_leaves_no_lock_held(
@@ -300,7 +299,6 @@ def test_an_interrupted_first_waiter_leaves_no_local_queue(stage: _Stage, name: 
     assert number > 10
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("call", ["ping", "was_disconnected"])
 def test_a_stored_interrupt_does_not_leak_a_pooled_connection(call: str, stage: _Stage) -> None:
@@ -341,7 +339,6 @@ def test_a_lock_lost_error_from_a_signal_handler_leaves_nothing_held(stage: _Sta
     assert number > 10
 
 
-@pytest.mark.slow
 def test_an_interrupted_close_can_be_retried_and_frees_no_lock(
     connect: Connect, server: LockServer, name: str
 ) -> None:
@@ -366,7 +363,6 @@ def test_an_interrupted_close_can_be_retried_and_frees_no_lock(
 
 # If redis-py is interrupted while it connects, only reference counting closes its socket.
 @pytest.mark.filterwarnings("ignore:unclosed <s:ResourceWarning")
-@pytest.mark.slow
 @pytest.mark.alone  # On Redis, its 2,000 places take minutes of CPU time.
 def test_an_interrupted_first_acquire_leaves_the_client_usable(
     connect: Connect, server: LockServer, name: str
@@ -481,7 +477,6 @@ def test_an_interrupt_ends_a_blocking_acquire_and_removes_the_waiter(
     assert stage.is_free()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [TimeLimit, TimeLimitError, ConnectionError, ValueError, KeyboardInterrupt]
 )
@@ -641,7 +636,6 @@ def test_the_exception_of_a_handler_that_drops_its_frame_propagates(
         wire.reply_rule = lambda _: None
 
 
-@pytest.mark.slow
 def test_no_call_imports_anything(server: LockServer) -> None:
     """This guards against a hang in Python's import system."""
     ran = subprocess.run(

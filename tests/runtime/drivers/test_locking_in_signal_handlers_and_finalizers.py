@@ -48,12 +48,7 @@ Set ``FENCEDLOCK_EVERY_PLACE=1`` to try them all.
 OTHER_STEP = 11
 
 
-SLOW_KINDS = ("valkey", "quorum", "etcd35", "postgresql")
-
-
-@pytest.fixture(
-    params=["memory", *[pytest.param(kind, marks=pytest.mark.slow) for kind in SLOW_KINDS]]
-)
+@pytest.fixture(params=["memory", "valkey", "quorum", "etcd35", "postgresql"])
 def server_kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
@@ -163,7 +158,6 @@ def test_a_nonblocking_acquire_succeeds_despite_a_handler(stage: Stage) -> None:
     stage.at_each_place(act, act)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["RLock", "FairLock"])
 @pytest.mark.expensive(cases=2)
 def test_a_handler_waits_only_for_the_other_holder(kind: str, stage: Stage) -> None:
@@ -530,15 +524,14 @@ def test_an_on_lost_callback_can_wait_for_a_lock(stage: Stage) -> None:
 
 
 # The etcd case with close() is left out: gRPC may block for the whole close timeout of 5 s.
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "closes"),
     [
         ("redis", False),
         ("redis", True),
         ("etcd", False),
-        pytest.param("postgresql", False, marks=pytest.mark.slow),
-        pytest.param("postgresql", True, marks=pytest.mark.slow),
+        ("postgresql", False),
+        ("postgresql", True),
     ],
     indirect=["server"],
 )

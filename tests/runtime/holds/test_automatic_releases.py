@@ -56,7 +56,6 @@ def test_a_dropped_exit_method_keeps_the_lock(manager: Any, client: Client, name
     assert_held_until_exit(manager, client, name)
 
 
-@pytest.mark.smoke
 def test_a_failed_enter_does_not_release_another_lock_entered_inside(
     manager: Any, client: Client, name: str
 ) -> None:
@@ -110,7 +109,6 @@ def test_the_release_at_exit_is_logged(
     assert f"{name!r} is being released, because the process is exiting" in caplog.text
 
 
-@pytest.mark.smoke
 def test_the_release_after_an_interrupted_detach_is_logged(
     client: Client, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,6 @@ class TestCondition:
             condition.wait(5)
         self.works(condition)
 
-    @pytest.mark.smoke
     def test_wait_for_on_a_lost_lock_raises_and_leaves_no_waiter(
         self, client: fencedlock.Client, name: str
     ) -> None:

@@ -61,7 +61,6 @@ def test_a_loss_in_an_empty_restart_names_the_interruption(
         restart_empty(server)
 
 
-@pytest.mark.slow
 def test_a_loss_names_a_failover_of_sentinel(
     own_server: NewRedis, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -74,7 +73,6 @@ def test_a_loss_names_a_failover_of_sentinel(
         master.freeze()
 
 
-@pytest.mark.slow
 def test_a_loss_names_a_failover_in_a_cluster(
     own_server: NewRedis, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -94,7 +92,6 @@ def test_a_loss_names_a_failover_in_a_cluster(
         raw.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
 
 
-@pytest.mark.smoke
 def test_a_loss_names_a_master_that_has_become_a_replica(
     own_server: NewRedis, proxy: NewProxy, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -109,7 +106,6 @@ def test_a_loss_names_a_master_that_has_become_a_replica(
         address.switch(new.port)  # last, or a new connection might never meet the replica
 
 
-@pytest.mark.slow
 def test_a_loss_names_another_primary_of_postgresql(
     own_server: NewRedis, connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:

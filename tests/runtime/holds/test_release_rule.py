@@ -236,7 +236,6 @@ def test_an_interrupt_at_any_point_of_a_release_reports_no_loss(
     assert number > 10
 
 
-@pytest.mark.smoke
 def test_an_exit_with_many_locks_reports_exactly_the_lost_ones(
     family: str, server_of: ServerOf, connect: Connect, name: str
 ) -> None:

@@ -366,7 +366,6 @@ def test_queued_records_are_written_at_exit() -> None:
     assert messages_at_exit(seconds_per_record=0.02, locks=5) == 5
 
 
-@pytest.mark.slow
 def test_a_slow_handler_delays_the_exit_only_for_a_limited_time() -> None:
     assert 0 < messages_at_exit(seconds_per_record=0.5, locks=1000) < 100
 

@@ -35,7 +35,6 @@ def crowd() -> Iterator[Crowd]:
         yield Crowd(client)
 
 
-@pytest.mark.smoke
 def test_the_backlog_sees_an_error_only_while_a_failed_member_remains(crowd: Crowd) -> None:
     _, first, second = crowd.members
     for member in (first, second):
@@ -47,7 +46,6 @@ def test_the_backlog_sees_an_error_only_while_a_failed_member_remains(crowd: Cro
     assert crowd.queue.knows_lock_is_busy(crowd.waiter)
 
 
-@pytest.mark.smoke
 def test_an_expired_member_does_not_prove_that_the_lock_is_busy(crowd: Crowd) -> None:
     crowd.members[0].alive_until = now_seconds()
     assert not crowd.queue.knows_lock_is_busy(crowd.waiter)

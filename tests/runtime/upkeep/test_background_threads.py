@@ -131,7 +131,6 @@ def test_a_child_of_an_exiting_process_may_start_workers(monkeypatch: pytest.Mon
     assert os.waitpid(pid, 0)[1] == 0
 
 
-@pytest.mark.smoke
 def test_acquire_fails_and_frees_the_lock_if_the_heartbeat_cannot_start(
     server: RedisServer, connect: Connect, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
@@ -150,7 +149,6 @@ def test_acquire_fails_and_frees_the_lock_if_the_heartbeat_cannot_start(
         assert client._state.scheduler.started
 
 
-@pytest.mark.smoke
 def test_a_thread_pool_stays_usable_after_an_interrupted_begin() -> None:
     for number in range(1, 1000):
         pool = ThreadPool(2, "pool")
@@ -168,7 +166,6 @@ def test_a_thread_pool_stays_usable_after_an_interrupted_begin() -> None:
     assert number > 5
 
 
-@pytest.mark.smoke
 def test_a_closed_thread_pool_finishes_its_pending_calls() -> None:
     pool, go = ThreadPool(2, "pool"), threading.Event()
     made: list[int] = []

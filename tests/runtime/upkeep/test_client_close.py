@@ -100,7 +100,6 @@ def in_tasks(client: Client, name: str, users: int, timeout: float, closer: Clos
         thread.submit(asyncio.run, main()).result()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("run", [in_threads, in_tasks])
 @pytest.mark.expensive(cases=1)
@@ -133,7 +132,6 @@ def test_close_at_any_line_leaves_no_holder_or_waiter(
     assert not left, " ".join(left)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("server_kind", ["postgresql18"])
 def test_close_at_any_line_leaves_no_holder_or_waiter_on_postgresql(
@@ -145,7 +143,6 @@ def test_close_at_any_line_leaves_no_holder_or_waiter_on_postgresql(
     )
 
 
-@pytest.mark.smoke
 def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
     backend: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,7 +168,6 @@ def test_closing_waits_for_a_release_during_which_a_renewal_was_due(
     assert not connect(backend.url).inspect(name).locked
 
 
-@pytest.mark.smoke
 def test_close_cancels_waiters_and_refuses_new_work(
     server: LockServer, client: fencedlock.Client, connect: Connect, name: str
 ) -> None:
@@ -254,7 +250,6 @@ def test_close_cancels_an_acquire_that_was_just_granted(
         pass
 
 
-@pytest.mark.smoke
 def test_close_before_renewals_are_scheduled_leaves_the_lock_free(
     server: LockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,7 +260,6 @@ def test_close_before_renewals_are_scheduled_leaves_the_lock_free(
     assert not connect(server.url).inspect(name).locked
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["thread", "task"])
 def test_close_during_the_first_request_leaves_the_lock_free(
     kind: str, server: LockServer, connect: Connect, name: str
@@ -305,7 +299,6 @@ def test_close_during_the_first_request_leaves_the_lock_free(
     assert [info.name for info in other.locks(f"{name}/")] == []
 
 
-@pytest.mark.smoke
 def test_async_with_closes_the_client_after_an_error(connect: Connect, name: str) -> None:
     client, other = connect("memory://"), connect("memory://")
     lock = fencedlock.asyncio.RLock(name, client=client)

@@ -14,7 +14,6 @@ TTL_SECONDS = 600
 SOON_SECONDS = 30
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["sentinel", "cluster", "quorum"])
 def test_on_at_risk_is_called_soon_after_the_servers_die(
     topology: str, own_server: Callable[..., Any], connect: Connect

@@ -8,7 +8,6 @@ import threading
 import pytest
 
 import fencedlock
-from tests.support.any_server import SLOW_POSTGRESQL
 from tests.support.fixture_types import Connect, ServerOf
 from tests.support.programs import ROOT
 from tests.support.servers import LockServer, RedisServer
@@ -119,7 +118,7 @@ def test_no_interrupt_of_the_reset_after_a_fork_leaves_its_mutex_locked() -> Non
 
 
 class TestForkWhileHolding:
-    @pytest.fixture(params=["redis", "etcd", SLOW_POSTGRESQL])
+    @pytest.fixture(params=["redis", "etcd", "postgresql"])
     def server(self, request: pytest.FixtureRequest, server_of: ServerOf) -> LockServer:
         """A lock server of each family."""
         return server_of(request.param)

@@ -27,7 +27,6 @@ from tests.support.waiting import collect_garbage, eventually, wait_for_heartbea
 server = helpers.server  # runs a test once on each family of servers
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("cls", ["RLock", "Lock", "Semaphore", "Election"])
 @pytest.mark.parametrize("server", ["redis", "etcd", "postgresql"], indirect=True)
 def test_a_held_lock_outlives_the_programs_last_reference(
@@ -96,7 +95,6 @@ def test_a_lock_object_has_no_reference_cycles(client: fencedlock.Client, name: 
         gc.enable()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server", ["postgresql"], indirect=True)
 def test_requests_to_postgresql_leave_no_cycles_and_no_sessions(
     server: Any, connect: Connect, proxy: Callable[..., Any], name: str

@@ -18,7 +18,6 @@ from tests.support.waiting import eventually, queue_up
 
 
 class TestUsers:
-    @pytest.mark.slow
     def test_acquire_wait_and_renew_refresh_an_expired_auth_token(
         self, guarded: EtcdServer, connect: Connect, contender: NewContender
     ) -> None:

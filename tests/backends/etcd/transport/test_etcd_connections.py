@@ -284,7 +284,6 @@ sys.exit(os.waitpid(child, 0)[1])
 """
 
 
-@pytest.mark.slow
 def test_a_child_that_is_forked_during_the_first_call_is_not_stuck(start: NewEtcd) -> None:
     """The fork has to wait until gRPC has been imported, or else the child hangs."""
     server = start()
@@ -307,7 +306,6 @@ except fencedlock.BackendUnavailableError:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not TASKS.exists(), reason="only Linux lists the threads of gRPC")
 def test_grpc_shuts_down_before_a_fork_despite_an_unresponsive_server() -> None:
     """Otherwise the child's gRPC calls would hang."""
@@ -329,7 +327,6 @@ def test_a_call_times_out_during_a_slow_fork(
         status(connection, 0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("parent", ["idle", "waiting"])
 def test_forked_children_can_lock_and_release(
     parent: str, client: fencedlock.Client, contender: NewContender, name: str

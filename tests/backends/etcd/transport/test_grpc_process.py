@@ -162,7 +162,6 @@ while grpc_process._grpc_is_alive():
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not grpc_process.TASKS.exists(), reason="only Linux lists the threads of gRPC")
 class TestWaitBeforeFork:
     def test_a_fork_does_not_stall_after_an_interrupted_call(self, start: NewEtcd) -> None:

@@ -121,7 +121,6 @@ def test_the_helper_thread_ends_if_its_connections_are_dropped(
     eventually(lambda: not helpers())
 
 
-@pytest.mark.slow
 def test_interrupted_calls_delay_neither_later_calls_nor_closing(
     wire: EtcdProxy, connections: Connections, helpers: Helpers
 ) -> None:
@@ -173,7 +172,6 @@ print(threads.count("fencedlock-grpc"))
 """
 
 
-@pytest.mark.slow
 def test_the_helper_thread_does_not_take_over_the_finalizers(
     backend: EtcdServer, name: str
 ) -> None:

@@ -27,7 +27,6 @@ from tests.support.proxy import HOLD
 from tests.support.waiting import eventually, queue_up
 
 
-@pytest.mark.slow
 def test_a_refused_connection_is_not_retried_while_another_one_is_open(
     own_server: Callable[..., Any], connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,7 +111,6 @@ def test_a_renewal_waits_for_a_quick_request_instead_of_opening_a_connection(
     pool.give_back(renewal)
 
 
-@pytest.mark.slow
 def test_a_pause_before_a_request_is_sent_does_not_count_against_the_server(
     postgresql: PostgreSQLLockServer, connect: Connect, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -275,7 +273,6 @@ def test_a_signal_handler_overtakes_a_request_that_timed_out(
         client.ping()
 
 
-@pytest.mark.slow
 def test_an_interrupted_request_passes_its_connection_on_at_once(
     postgresql: PostgreSQLLockServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -88,7 +88,6 @@ def test_a_client_connects_by_unix_socket_or_a_list_of_hosts(
             assert connect(f"postgresql://postgres@{rest}").inspect(name).locked
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["login", "query", "variables", "pgpass", "service"])
 def test_a_password_can_come_from_the_url_the_environment_or_a_file(
     way: str,
@@ -124,7 +123,6 @@ def test_a_password_can_come_from_the_url_the_environment_or_a_file(
     assert visit(fencedlock.RLock("x", client=connect(url)))
 
 
-@pytest.mark.slow
 def test_tls_works_and_wrong_tls_options_are_reported(
     own_server: Callable[..., PostgreSQLLockServer],
     connect: Connect,
@@ -179,7 +177,6 @@ def test_a_missing_socket_is_reported_as_a_wrong_address(assert_told: AssertTold
     assert_told(f"postgresql://joe:{SECRET}@%2Fno%2Fsuch/db", "/no/such.*check the address")
 
 
-@pytest.mark.slow  # the DNS lookup may be slow
 @pytest.mark.parametrize("host", ["a.invalid", "a..b"])
 def test_an_unknown_host_is_reported_as_a_wrong_address(host: str, connect: Connect) -> None:
     with pytest.raises(fencedlock.BackendError, match="check the address"):
@@ -195,7 +192,6 @@ def test_a_web_server_is_reported_as_a_wrong_address(
     assert_told(f"postgresql://joe:{SECRET}@{web_server}/db?sslmode={sslmode}", "check the address")
 
 
-@pytest.mark.slow
 def test_a_redis_or_etcd_server_is_reported_as_a_wrong_address(
     server: RedisServer, etcd_server: EtcdServer, connect: Connect
 ) -> None:
@@ -205,7 +201,6 @@ def test_a_redis_or_etcd_server_is_reported_as_a_wrong_address(
             fencedlock.RLock("x", client=client).acquire()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheme", "words"),
     [
@@ -221,7 +216,6 @@ def test_a_redis_or_etcd_url_that_points_at_postgresql_is_reported(
         fencedlock.RLock("x", client=client).acquire()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("login", "rest", "words"),
     [
@@ -253,7 +247,6 @@ def test_a_missing_connect_privilege_is_reported(
     assert_told(database.url(database.new_role(), password=SECRET), "CONNECT privilege")
 
 
-@pytest.mark.slow
 def test_options_and_users_that_pgbouncer_rejects_are_reported(
     new_database: NewDatabase, assert_told: AssertTold
 ) -> None:
@@ -262,7 +255,6 @@ def test_options_and_users_that_pgbouncer_rejects_are_reported(
     assert_told(database.url("nobody", password=SECRET), "check the .*user")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["password", "port"])
 def test_a_wrong_listen_url_is_logged_without_its_password(
     fault: str,

@@ -45,7 +45,6 @@ def ports_connected_to(port: int) -> set[int]:
     return {each.laddr.port for each in sockets if each.raddr and each.raddr.port == port}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("locks", "limit"), [(1, 3), (CROWD, 4)])
 @pytest.mark.parametrize("run", [in_threads, in_tasks])
 @pytest.mark.alone
@@ -92,7 +91,6 @@ def test_a_request_that_exceeds_the_buffer_of_the_socket_is_sent_completely(
     assert backend._server.value(f"SELECT length('{'x' * size}')", 60) == str(size)
 
 
-@pytest.mark.slow
 def test_timeouts_do_not_pile_up_connection_attempts(
     postgresql: PostgreSQLLockServer, connect: Connect
 ) -> None:
@@ -109,7 +107,6 @@ def test_timeouts_do_not_pile_up_connection_attempts(
         assert len(ports_connected_to(link.port)) <= 3
 
 
-@pytest.mark.slow
 def test_one_connection_is_enough_if_the_server_allows_no_more(
     database: Database, connect: Connect
 ) -> None:
@@ -122,7 +119,6 @@ def test_one_connection_is_enough_if_the_server_allows_no_more(
     assert len({int(token) for token in in_threads(client, ["x"] * 20)}) == 20
 
 
-@pytest.mark.slow
 def test_a_client_waits_until_the_server_has_a_free_connection(
     own_server: Callable[..., Any], connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -134,7 +130,6 @@ def test_a_client_waits_until_the_server_has_a_free_connection(
         assert token.result(60)
 
 
-@pytest.mark.slow
 def test_requests_do_not_pile_up_behind_a_locked_table(
     database: Database, connect: Connect
 ) -> None:

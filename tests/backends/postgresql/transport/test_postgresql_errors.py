@@ -93,7 +93,6 @@ def test_a_lasting_refusal_of_pgbouncer_says_what_to_change(words: str, advice: 
     assert advice in str(error)
 
 
-@pytest.mark.slow
 def test_a_new_client_waits_for_the_server_behind_pgbouncer(
     own_server: Callable[..., PgBouncerServer], connect: Connect
 ) -> None:

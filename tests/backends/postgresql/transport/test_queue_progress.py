@@ -64,7 +64,6 @@ def test_a_request_that_skips_the_queue_counts_only_if_it_commits(new_service: N
     assert service.pool.responded_at > before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("locks_are_free", [True, False])
 def test_a_crowd_outlasts_its_timeout_on_a_healthy_server(
     locks_are_free: bool, new_service: NewService, monkeypatch: pytest.MonkeyPatch

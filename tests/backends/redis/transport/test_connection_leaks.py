@@ -58,7 +58,6 @@ FAILURES: dict[str, Callable[[], BaseException]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("place", ["init", "before", "after", "login", "send"])
 def test_an_exception_in_the_connection_class_leaks_no_connection(
@@ -129,7 +128,6 @@ print("works", flush=True)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", ["cold", "warm"])
 def test_a_client_recovers_after_running_out_of_file_descriptors(
     start: str, server: RedisServer, name: str
@@ -179,7 +177,6 @@ print("works", flush=True)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_an_exception_from_a_signal_handler_leaks_no_connection(
     seed: int, server: RedisServer, name: str

@@ -103,9 +103,9 @@ def test_a_missing_parser_is_reported_before_a_lock_is_requested(
     [
         ("valkey", ""),
         ("valkey", "protocol=3"),
-        pytest.param("sentinel", "protocol=3&sentinel_protocol=3", marks=pytest.mark.slow),
-        pytest.param("cluster", "", marks=pytest.mark.slow),
-        pytest.param("quorum", "", marks=pytest.mark.slow),
+        ("sentinel", "protocol=3&sentinel_protocol=3"),
+        ("cluster", ""),
+        ("quorum", ""),
     ],
 )
 def test_a_url_does_not_depend_on_the_names_of_internal_settings(

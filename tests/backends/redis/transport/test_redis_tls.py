@@ -27,7 +27,6 @@ def test_tls_works_with_ssl_ca_certs(
     waiter.ask("release", "x")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("call", ["acquire", "try", "acquire in time"])
 @pytest.mark.parametrize(
     ("url", "words"),
@@ -73,7 +72,6 @@ def test_a_tls_mismatch_error_suggests_the_right_scheme(
     assert "password" not in str(caught.value)
 
 
-@pytest.mark.slow
 def test_tls_is_no_longer_blamed_for_a_freeze_once_a_tls_handshake_has_succeeded(
     tls: tuple[RedisServer, int, Path], connect: Connect
 ) -> None:

@@ -191,7 +191,6 @@ class _Says:
         return None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("words", PASSES.values(), ids=list(PASSES))
 def test_a_transient_error_is_retried(
     words: str, connect: Connect, client: fencedlock.Client, wire: Proxy, name: str
@@ -346,7 +345,6 @@ def _outcome(call: Callable[..., Any], *arguments: Any) -> Any:
 SITUATIONS = [name for name in vars(_Situations) if not name.startswith("_")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server_kind", REDIS_KINDS)
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_acquire_waits_for_a_temporarily_unavailable_server(

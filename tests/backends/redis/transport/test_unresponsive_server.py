@@ -246,7 +246,6 @@ def silences(wire: Proxy, monkeypatch: pytest.MonkeyPatch) -> Iterator[_Silences
     silences.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("silent", SILENCES)
 def test_calls_respect_their_timeout_if_the_server_is_unresponsive(
     silent: str, silences: _Silences, connect: Connect, name: str
@@ -271,7 +270,6 @@ def test_calls_respect_their_timeout_if_the_server_is_unresponsive(
     assert time.monotonic() - begun < 6
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fate", [LOSE, HOLD_AND_CUT])
 def test_a_short_lease_survives_a_failed_reconnection(
     fate: str, connect: Connect, wire: Proxy, name: str
