@@ -12,9 +12,10 @@ import sys
 from pathlib import Path
 
 from tests.support import levels
+from tests.support.programs import ROOT
 from tests.tools.levels import measurements, recorder
 from tests.tools.levels.choosing import CHEAP_SECONDS, Level, choose_ci, choose_smoke
-from tests.tools.levels.copies import ROOT, WORKERS, Copy
+from tests.tools.levels.copies import WORKERS, Copy
 from tests.tools.levels.faults import random_faults
 from tests.tools.levels.measurements import Measurement
 from tests.tools.levels.planting import Planter

@@ -12,9 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.support.levels import file_of
-from tests.support.programs import kill_group
-
-ROOT = Path(__file__).parents[3]
+from tests.support.programs import ROOT, kill_group
 
 WORKERS = os.environ.get("FENCEDLOCK_WORKERS", "6")
 
